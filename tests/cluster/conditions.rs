@@ -53,7 +53,7 @@ fn wait_for_decisions(api: Api) {
 }
 
 /// Starts a cluster whose members have all synchronized, so that any majority decides. The watermark shows that.
-fn start_established(count: usize, flags: &[&str]) -> Cluster {
+pub(crate) fn start_established(count: usize, flags: &[&str]) -> Cluster {
     let cluster = Cluster::start_for_faults(count, &[FAST_REPAIR, flags].concat());
     cluster.api(0).put("tombstone?w=all", "v");
     cluster.api(0).delete("tombstone?w=all");

@@ -65,6 +65,8 @@ fn is_compatible_with_release_606bddb() {
     for api in cluster.apis() {
         let refusal = api.try_put("many/large", "v".repeat(1 << 20)).unwrap();
         assert_eq!(refusal.problem_type().as_deref(), Some("quota-exceeded"));
+        let usage = parse_json(&run_cli(api, &["usage", "many/", "--json"]).expect_code(0));
+        assert_eq!(refusal.json()["usage_bytes"], usage["total"]["bytes"]);
     }
 }
 

@@ -19,10 +19,12 @@ use serde_json::Value;
 use service::MetricKind;
 
 /// Metrics that can be absent on a healthy node, or during its first minute.
-const OPTIONAL_METRICS: [&str; 13] = [
+const OPTIONAL_METRICS: [&str; 15] = [
     "mangrove_follower_warning",
     "mangrove_link_broken",
     "mangrove_certificate_expiry_timestamp_seconds",
+    "mangrove_quota_garbage_bytes",
+    "mangrove_quota_garbage_limit_bytes",
     "mangrove_quota_limit_bytes",
     "mangrove_quota_refused_writes_total",
     "mangrove_quota_usage_bytes",

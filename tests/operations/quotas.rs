@@ -2,10 +2,12 @@
 
 use std::path::Path;
 use std::thread;
+use std::time::Duration;
 
 use hyper::Method;
 use serde_json::{Value, json};
 
+use crate::cluster::conditions::start_established;
 use crate::support::{
     Api, Cluster, FAST_REPAIR, RedisClient, Response, SmallDisk, WAIT_TIMEOUT, assert_fails, mangrove,
     operator_token, parse_json, random_bytes, run, run_cli, run_cli_with_token, wait_status_text, wait_until,
@@ -32,6 +34,15 @@ fn limits(api: Api) -> Value {
 /// Returns the usage of the only quota.
 fn usage(api: Api) -> u64 {
     quotas(api)[0]["usage_bytes"].as_u64().unwrap()
+}
+
+/// Returns the keys and the bytes of the only quota, after checking that `mangrove usage` shows the same.
+#[track_caller]
+fn agreed_usage(api: Api, prefix: &str) -> (u64, u64) {
+    let report = parse_json(&run_cli(api, &["usage", "--json", prefix]).expect_code(0));
+    let quota = quotas(api).remove(0);
+    assert_eq!(report["total"], json!({ "keys": quota["keys"], "bytes": quota["usage_bytes"] }));
+    (quota["keys"].as_u64().unwrap(), quota["usage_bytes"].as_u64().unwrap())
 }
 
 #[track_caller]
@@ -144,6 +155,84 @@ fn redis_pipelines_and_batches_stop_at_the_quota_and_use_what_they_free() {
         Vec::from_iter(batch(api, "", &puts).iter().map(|result| result["status"].as_u64().unwrap()));
     assert_eq!(statuses, [[201; 2].as_slice(), &[409; 28]].concat());
     assert_eq!(api.list_keys("a/"), ["a/b0", "a/b1"]);
+}
+
+#[test]
+fn deleted_and_expired_keys_free_their_space_at_once() {
+    let cluster = Cluster::start(1, &[]);
+    let api = cluster.api(0);
+    set_quota(api, "", "5000");
+    fill(api, "a/");
+    assert_eq!(agreed_usage(api, "").0, 4);
+    run_cli(api, &["delete", "--prefix", "a/", "--yes"]).expect_code(0);
+    for number in 0..5 {
+        api.put(&format!("b/{number}?ttl=1ms"), "v".repeat(4_000));
+        thread::sleep(Duration::from_millis(2));
+    }
+    assert_eq!(agreed_usage(api, ""), (0, 0));
+    assert!(api.metric("mangrove_quota_garbage_bytes{prefix=\"\"}") > 0.0);
+    api.put("c?ttl=1h", "v".repeat(4_900));
+    assert_eq!(agreed_usage(api, "").0, 1);
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn garbage_stops_at_its_limit_and_the_refusal_says_what_it_waits_for() {
+    let mut cluster = Cluster::start(2, &[]);
+    cluster.nodes[1].stop();
+    let api = cluster.api(0);
+    set_quota(api, "a/", "2MiB");
+    let mut responses = (0..100).map(|number| {
+        // A value that follows a tombstone stays after its expiry until every member has it.
+        api.put(&format!("a/{number}?w=1"), "");
+        api.delete(&format!("a/{number}?w=1"));
+        thread::sleep(Duration::from_millis(2));
+        api.try_put(&format!("a/{number}?ttl=1ms&w=1"), vec![0; 1 << 20]).unwrap()
+    });
+    let refusal = responses.find(|response| !response.is_success()).expect("no write was refused");
+    assert_exceeded(&refusal);
+    let problem = refusal.json();
+    assert_eq!([&problem["usage_bytes"], &problem["garbage_limit_bytes"]], [0, 64 << 20]);
+    assert!((60 << 20..=64 << 20).contains(&problem["garbage_bytes"].as_u64().unwrap()), "{problem}");
+    assert!(refusal.text().contains("wait until all members have synchronized"), "{problem}");
+    assert!(!refusal.text().contains("delete keys"), "{problem}");
+    assert!(api.fetch("/readyz").unwrap().text().contains("little room for more deleted and expired keys"));
+    api.put("other?w=1", "v");
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn cache_and_locks_fit_a_small_quota_for_100_000_operations_with_a_member_down() {
+    const LIMIT_BYTES: u64 = 32 << 10;
+    let mut cluster = start_established(3, &[]);
+    let api = cluster.api(0);
+    set_quota(api, "app/", &LIMIT_BYTES.to_string());
+    // Each round has 1,000 operations, and all its keys are gone before the next one.
+    let run_round = |round: u32| {
+        let entries = || (0..320).map(|number| format!("app/cache/{round}/{number}"));
+        let locks = || (0..20).map(|number| format!("app/lock/{round}/{number}"));
+        let operations: Vec<Value> = locks()
+            .map(|key| json!({ "op": "put", "key": key, "text": "owner", "ttl": "1m", "if_none_match": "*" }))
+            .chain(entries().map(|key| json!({ "op": "put", "key": key, "text": "old", "ttl": "1h" })))
+            .chain(entries().map(|key| json!({ "op": "delete", "key": key })))
+            // The tombstones keep these values from being removed while a member is down.
+            .chain(entries().map(|key| json!({ "op": "put", "key": key, "text": "new", "ttl": "20ms" })))
+            .chain(locks().map(|key| json!({ "op": "delete", "key": key, "if_match": "*" })))
+            .collect();
+        let results = batch(api, "?timeout=20s", &operations);
+        let failure = results.iter().find(|result| result["status"].as_u64().unwrap() >= 300);
+        assert_eq!((results.len(), failure), (1_000, None), "round {round}");
+        thread::sleep(Duration::from_millis(21));
+    };
+    (0..30).for_each(run_round);
+    cluster.nodes[2].kill9();
+    (30..90).for_each(run_round);
+    assert_eq!(agreed_usage(api, "app/"), (0, 0));
+    assert!(quotas(api)[0]["garbage_bytes"].as_u64().unwrap() > 30 * LIMIT_BYTES);
+    cluster.nodes[2].start_and_wait();
+    (90..100).for_each(run_round);
+    fill(api, "app/full/");
+    assert!((LIMIT_BYTES - 1_100..=LIMIT_BYTES).contains(&agreed_usage(api, "app/").1));
 }
 
 #[test]
@@ -296,7 +385,7 @@ fn restarted_member_admits_little_before_it_has_counted_a_full_prefix() {
             match api.try_put(&format!("a/new/{round}/{accepted}"), "v".repeat(20_000)) {
                 Ok(response) if response.is_success() => accepted += 1,
                 Ok(response) if response.status != 503 => break assert_exceeded(&response),
-                _ => thread::sleep(std::time::Duration::from_millis(1)),
+                _ => thread::sleep(Duration::from_millis(1)),
             }
             assert!(std::time::Instant::now() < deadline, "the quota has refused nothing");
         }

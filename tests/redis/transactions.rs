@@ -63,11 +63,11 @@ fn quota_applies_to_the_net_growth_and_a_refusal_changes_nothing() {
     for address in addresses {
         let client = &mut RedisClient::connect(address);
         assert_eq!(exec(client, &["DEL app/cart", "HSET app/cart a 1 b 2"]), "[1, 2]");
+        assert_eq!(exec(client, &["SET app/new 1", "DEL app/new"]), "[OK, 1]");
         for commands in [
             &["DEL app/cart", "HSET app/cart a 1 b 2 c 3"][..],
             &["DEL app/cart", &format!("SET app/cart {large}")],
-            &["SET other 1", "RENAME app/large app/larger"],
-            &["SET app/new 1", "DEL app/new"],
+            &["SET other 1", "RENAME app/large app/large-with-a-much-longer-name"],
             &["SET app/new 1", "SELECT 1"],
         ] {
             assert_starts_with(&exec(client, commands), OVER_QUOTA);

@@ -24,11 +24,17 @@ pub struct QuotaView {
     pub prefix: String,
     /// The limit in bytes.
     pub limit_bytes: u64,
-    /// The bytes of all keys and records under the prefix, including siblings and tombstones.
+    /// The bytes of the keys that have an unexpired value, and of their records with all siblings.
     pub usage_bytes: u64,
-    /// The number of keys that have a value, even an expired one.
+    /// The number of keys that have an unexpired value.
     pub keys: u64,
-    /// Whether the member has finished counting the prefix. Until then, `usage_bytes` and `keys` are too low.
+    /// The bytes of the deleted and expired keys that wait for garbage collection.
+    #[serde(default)]
+    pub garbage_bytes: u64,
+    /// The limit on `garbage_bytes`.
+    #[serde(default)]
+    pub garbage_limit_bytes: u64,
+    /// Whether the member has finished counting the prefix. Until then, `usage_bytes`, `keys` and `garbage_bytes` are too low.
     pub counted: bool,
 }
 

@@ -10,7 +10,7 @@ use crate::text;
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Usage {
-    /// The number of keys. An expired key counts until the node has removed it.
+    /// The number of keys. A key stops counting at most a hundredth of its TTL after it has expired.
     pub keys: u64,
     /// The size of those keys and their records in bytes, including siblings, before any compression.
     pub bytes: u64,

@@ -278,7 +278,7 @@ define_rules! {
     /// A member that has missed a renewal would otherwise erase a live hash everywhere by adding one field to it.
     KeepExpiredWithoutMajority(T18) = "a write to a counter, hash or set keeps the expired siblings unless it has read from a majority",
     /// A client that creates and deletes keys would otherwise fill the disk.
-    UsageIncludesTombstones(Q1) = "the usage of a prefix is the size of all its keys and records, including tombstones that have not been purged",
+    QuotaLimitsGarbage(Q1) = "a write that adds data is refused if the prefix's tombstones and expired values could then exceed their limit",
     /// One client could otherwise fill the disk. Contexts and markers do not count as growth, because they would block an
     /// overwrite of equal size.
     QuotaLimitsGrowth(Q2) = "a write that enlarges a key's values is refused if it would exceed a quota",
@@ -286,7 +286,7 @@ define_rules! {
     /// partition would multiply the usage.
     TwiceQuotaStopsValues(Q3) = "above twice a quota, every write of a value is refused",
     /// Nobody could otherwise make room under a prefix that is far above its quota.
-    RemovalsIgnoreQuotas(Q4) = "quotas never refuse a delete, a removal, a TTL update or a write to a reserved key",
+    RemovalsIgnoreQuotas(Q4) = "quotas never refuse a delete of a stored key, a removal, a TTL update or a write to a reserved key",
     /// A tally changes only at the commit, so all writes of a batch or a pipeline would otherwise claim the same free space.
     QuotaCheckedPerOperation(Q5) = "each operation is checked under the write lock, against a usage that includes the earlier ones of its transaction",
     /// Two coordinators could otherwise both have their proposals chosen for the same value.

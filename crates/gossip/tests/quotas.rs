@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use gossip::clock::Now;
 use gossip::core::TimeSource;
-use model::{Action, Entry, Hlc, Key, Operation, Preconditions, WriterId};
+use model::{Action, ClientContext, Entry, Hlc, Key, Operation, Preconditions, WriterId};
 use requests::coordinator::{WriteLimitError, WriteLimits};
 use requests::operations::OperationError;
 use requests::quotas::{Quotas, quota_key};
 use requests::{ServingSnapshot, WriteCoordinator, WriteOp, WriteRejection};
-use storage::{GcBounds, MemoryEngine, Store, UpdateError};
+use storage::{GcBounds, MemoryEngine, PrefixUsage, Store, UpdateError};
 
 use crate::support::{DIGEST_KEY, TestClock, key};
 
@@ -21,6 +21,8 @@ struct Member {
     quotas: Quotas,
     clock: TestClock,
     incarnation: WriterId,
+    wall_ms: u64,
+    limits: WriteLimits,
 }
 
 impl Member {
@@ -29,30 +31,34 @@ impl Member {
         let store = Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
         let clock = TestClock::new(Hlc::ZERO);
         clock.tick(WALL_MS);
-        Self { quotas: Quotas::new(&store), store, clock, incarnation: WriterId(1) }
+        let (incarnation, limits) = (WriterId(1), WriteLimits::default());
+        Self { quotas: Quotas::new(&store), store, clock, incarnation, wall_ms: WALL_MS, limits }
     }
 
     fn with_coordinator<T>(&self, write: impl FnOnce(&WriteCoordinator<'_>) -> T) -> T {
         write(&WriteCoordinator {
             store: &self.store,
             clock: &self.clock,
-            now: &|| Now { mono: Duration::ZERO, wall_ms: WALL_MS },
+            now: &|| Now { mono: Duration::ZERO, wall_ms: self.wall_ms },
             incarnation: self.incarnation,
-            limits: &WriteLimits::default(),
+            limits: &self.limits,
             quotas: &self.quotas,
             snapshot: ServingSnapshot::default(),
         })
     }
 
     fn put(&self, key: &Key, value: &str) -> Result<Entry, WriteLimitError> {
-        let put = WriteOp::Put {
-            value: value.to_owned().into(),
-            content_type: None,
-            ttl: None,
-            add_as_sibling: false,
-        };
+        self.write(key, &put_op(value, None), None)
+    }
+
+    fn write(
+        &self,
+        key: &Key,
+        op: &WriteOp,
+        context: Option<&ClientContext>,
+    ) -> Result<Entry, WriteLimitError> {
         match self
-            .with_coordinator(|coordinator| coordinator.write(key, &put, None, &Preconditions::default()))
+            .with_coordinator(|coordinator| coordinator.write(key, op, context, &Preconditions::default()))
         {
             Ok(outcome) => Ok(outcome.updated.entry),
             Err(UpdateError::Rejected(WriteRejection::LimitExceeded(error))) => Err(error),
@@ -72,9 +78,9 @@ impl Member {
         });
         match result {
             Ok(_) => true,
-            Err(UpdateError::Rejected(OperationError::LimitExceeded(WriteLimitError::QuotaExceeded {
-                ..
-            }))) => false,
+            Err(UpdateError::Rejected(OperationError::LimitExceeded(
+                WriteLimitError::QuotaExceeded { .. } | WriteLimitError::TooMuchGarbage { .. },
+            ))) => false,
             Err(error) => panic!("{error}"),
         }
     }
@@ -84,7 +90,11 @@ impl Member {
     }
 
     fn usage(&self, prefix: &str) -> u64 {
-        self.quotas.current(&self.store).unwrap().get(prefix.as_bytes()).unwrap().totals().bytes
+        self.prefix_usage(prefix).live_bytes
+    }
+
+    fn prefix_usage(&self, prefix: &str) -> PrefixUsage {
+        self.quotas.current(&self.store).unwrap().get(prefix.as_bytes()).unwrap().usage_at(self.wall_ms)
     }
 
     /// Sets the quota to the current usage.
@@ -94,6 +104,10 @@ impl Member {
         self.set_quota(prefix, usage);
         usage
     }
+}
+
+fn put_op(value: &str, ttl: Option<Duration>) -> WriteOp {
+    WriteOp::Put { value: value.to_owned().into(), content_type: None, ttl, add_as_sibling: false }
 }
 
 /// Stores and exports depend on these bytes.
@@ -179,4 +193,66 @@ fn uncounted_prefix_grows_by_at_most_a_twentieth_of_its_quota() {
         matches!(refusal, Some(WriteLimitError::QuotaExceeded { usage_bytes: 989_000..=1_000_000, .. })),
         "{refusal:?}"
     );
+}
+
+#[test]
+fn expired_value_frees_its_space_and_its_key_needs_new_space() {
+    let mut member = Member::new();
+    let (value, ttl) = ("v".repeat(600), Duration::from_secs(1));
+    member.set_quota("a/", 1_000);
+    let fields = Action::SetFields(vec![("f".into(), value.clone().into()), ("g".into(), "v".into())]);
+    assert!(member.transact(&key("a/hash"), vec![fields, Action::UpdateTtl(Some(ttl))]));
+    member.wall_ms += 999;
+    assert!(member.put(&key("a/plain"), &value).is_err());
+    member.wall_ms += 11;
+    member.clock.tick(member.wall_ms);
+    member.put(&key("a/plain"), &value).unwrap();
+    assert!(matches!(member.put(&key("a/hash"), &value), Err(WriteLimitError::QuotaExceeded { .. })));
+
+    let usage = member.prefix_usage("a/");
+    assert!(usage.keys == 1 && usage.garbage_bytes > 600, "{usage:?}");
+    // Without its old table, the member counts the prefix again.
+    member.quotas = Quotas::new(&member.store);
+    assert_eq!(member.prefix_usage("a/"), usage);
+}
+
+#[test]
+fn no_request_takes_garbage_beyond_its_limit() {
+    type Round = fn(&Member, &Key) -> Result<Entry, WriteLimitError>;
+    let rounds: [Round; 4] = [
+        |member, key| member.put(key, "v").map(|_| member.write(key, &WriteOp::Delete, None).unwrap()),
+        |member, key| member.write(key, &put_op(&"v".repeat(300), Some(Duration::from_millis(1))), None),
+        |member, key| {
+            let context = ClientContext::from_entry(&Member::new().put(key, "v")?, 0);
+            member.write(key, &WriteOp::Delete, Some(&context))
+        },
+        // The deletes of these counters leave markers.
+        |member, key| {
+            let increment = Action::Increment { by: 1, initial_ttl: Some(Duration::from_secs(60)) };
+            if member.transact(key, vec![increment]) {
+                member.write(key, &WriteOp::Delete, None)
+            } else {
+                member.put(key, &"v".repeat(300))
+            }
+        },
+    ];
+    for round in rounds {
+        let mut member = Member::new();
+        member.limits.garbage_limit_bytes_min = 10_000;
+        member.set_quota("a/", 1_000);
+        member.put(&key("a/kept"), &"v".repeat(300)).unwrap();
+        let refusal = (0..1_000).find_map(|number| {
+            member.wall_ms += 1;
+            member.clock.tick(member.wall_ms);
+            round(&member, &key(&format!("a/{number}"))).err()
+        });
+        assert!(
+            matches!(refusal, Some(WriteLimitError::TooMuchGarbage { garbage_limit_bytes: 10_000, .. })),
+            "{refusal:?}"
+        );
+        member.put(&key("a/kept"), &"w".repeat(300)).unwrap();
+        member.write(&key("a/kept"), &WriteOp::Delete, None).unwrap();
+        let usage = member.prefix_usage("a/");
+        assert!(usage.keys == 0 && (8_000..=10_000).contains(&usage.garbage_bytes), "{usage:?}");
+    }
 }

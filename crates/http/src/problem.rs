@@ -37,6 +37,15 @@ struct QuotaFields {
     prefix: String,
     usage_bytes: u64,
     limit_bytes: u64,
+    /// Only a refusal because of garbage has these fields.
+    #[serde(flatten)]
+    garbage: Option<GarbageFields>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct GarbageFields {
+    garbage_bytes: u64,
+    garbage_limit_bytes: u64,
 }
 
 /// A problem document with its extension members, for which the exhaustive [`api::Problem`] has no fields.
@@ -175,9 +184,10 @@ impl From<ServiceError> for Problem {
             | ServiceError::NotAnInteger
             | ServiceError::CounterOverflow
             | ServiceError::TooManyComponents { .. } => type_problem(&error),
-            ServiceError::QuotaExceeded { .. } | ServiceError::NoSuchQuota | ServiceError::TooManyQuotas => {
-                quota_problem(error)
-            }
+            ServiceError::QuotaExceeded { .. }
+            | ServiceError::TooMuchGarbage { .. }
+            | ServiceError::NoSuchQuota
+            | ServiceError::TooManyQuotas => quota_problem(error),
             ServiceError::ConditionFailed { etag, siblings, context } => {
                 write_precondition_failed(etag, siblings, context)
             }
@@ -460,7 +470,23 @@ fn quota_problem(error: ServiceError) -> Problem {
                 "The prefix '{prefix}' uses {usage_bytes} bytes of its quota of {limit_bytes}, which leaves no room for \
                  this write. Nothing was stored; delete keys, or have an admin raise the quota."
             );
-            let quota = Some(Box::new(QuotaFields { prefix, usage_bytes, limit_bytes }));
+            let quota = Some(Box::new(QuotaFields { prefix, usage_bytes, limit_bytes, garbage: None }));
+            Problem { quota, ..Problem::new(ProblemKind::QuotaExceeded, detail) }
+        }
+        ServiceError::TooMuchGarbage {
+            ref prefix,
+            usage_bytes,
+            limit_bytes,
+            garbage_bytes,
+            garbage_limit_bytes,
+        } => {
+            let detail = format!(
+                "{} Nothing was stored; start or evict any member that is down, or have an admin raise the quota.",
+                to_sentence(&error.to_string())
+            );
+            let garbage = Some(GarbageFields { garbage_bytes, garbage_limit_bytes });
+            let quota =
+                Some(Box::new(QuotaFields { prefix: prefix.clone(), usage_bytes, limit_bytes, garbage }));
             Problem { quota, ..Problem::new(ProblemKind::QuotaExceeded, detail) }
         }
         ServiceError::NoSuchQuota => Problem::new(
@@ -857,8 +883,9 @@ kinds! {
     TooManyComponents CONFLICT "too-many-components" "Too many components" NOT_STORED
         "Use one key per item for a large collection. For a counter, start or evict the members that are down.";
     /// The quota of a prefix has no room for the write. The document has the fields `prefix`, `usage_bytes` and `limit_bytes`.
+    /// If deleted and expired keys are the cause, it also has `garbage_bytes` and `garbage_limit_bytes`.
     QuotaExceeded CONFLICT "quota-exceeded" "The quota is exceeded" NOT_STORED
-        "Delete keys under the prefix, or raise the limit with `mangrove quota set`.";
+        "Delete keys under the prefix, or for garbage, start or evict the members that are down. `mangrove quota set` raises both limits.";
     /// The cluster already has 1,000 quotas.
     TooManyQuotas CONFLICT "too-many-quotas" "Too many quotas" NOT_STORED
         "Remove a quota, or cover several prefixes with one.";

@@ -141,6 +141,19 @@ pub fn decode_header(bytes: &[u8]) -> Option<Header> {
     (flags & IS_COMPACT != 0).then_some(Header { newest: Hlc::from_u64(u64::from_be_bytes(newest)), flags })
 }
 
+/// Returns the expiry of an entry's only sibling from the start of its encoding. Returns `None` if the entry has another
+/// number of siblings, or if `bytes` is too short.
+pub fn decode_sole_expiry(bytes: &[u8]) -> Option<Expiry> {
+    let header = decode_header(bytes)?;
+    let mut reader = Reader(bytes.get(HEADER_BYTES..)?);
+    let context = read_context(&mut reader, header).ok()?;
+    if !header.has_siblings() || reader.read_varint().ok()? != 1 {
+        return None;
+    }
+    read_dot(&mut reader, header, &context).ok()?;
+    header.read_expiry(&mut reader).ok()
+}
+
 /// Decodes an entry, and checks that it is consistent with its header.
 pub fn decode(bytes: &[u8]) -> Result<Entry, EntryDecodeError> {
     let to_sibling = |SiblingFields { dot, value, content_type, expiry, extension }| {
@@ -211,13 +224,7 @@ fn read_fields<'a, S>(
         return Err(corrupt("it has unknown flags"));
     }
     let mut reader = Reader(bytes.get(HEADER_BYTES..).unwrap_or_default());
-    let mut context = Context::default();
-    if header.has(HAS_FLOOR) {
-        context.raise_floor(header.read_age(&mut reader)?);
-    }
-    for _ in 0..reader.read_varint()? {
-        context.insert(Dot { writer: WriterId(read_u64(&mut reader)?), hlc: header.read_age(&mut reader)? });
-    }
+    let context = read_context(&mut reader, header)?;
     let sibling_count = if header.has_siblings() { reader.read_varint()? } else { 0 };
     // The count may be corrupt, so preallocate only for the common case of one sibling.
     let mut siblings = Vec::with_capacity(sibling_count.min(1) as usize);
@@ -229,18 +236,33 @@ fn read_fields<'a, S>(
     Ok(EntryFields { header, context, siblings, max_expiry })
 }
 
-fn read_sibling<'a>(
-    reader: &mut Reader<'a>,
-    header: Header,
-    context: &Context,
-) -> Result<SiblingFields<'a>, EntryDecodeError> {
+fn read_context(reader: &mut Reader<'_>, header: Header) -> Result<Context, EntryDecodeError> {
+    let mut context = Context::default();
+    if header.has(HAS_FLOOR) {
+        context.raise_floor(header.read_age(reader)?);
+    }
+    for _ in 0..reader.read_varint()? {
+        context.insert(Dot { writer: WriterId(read_u64(reader)?), hlc: header.read_age(reader)? });
+    }
+    Ok(context)
+}
+
+fn read_dot(reader: &mut Reader<'_>, header: Header, context: &Context) -> Result<Dot, EntryDecodeError> {
     let writer_index = usize::try_from(reader.read_varint()?).unwrap_or(usize::MAX);
     let writer = match context.latest_dots().nth(writer_index) {
         Some(latest) => latest.writer,
         None if writer_index == context.writer_count() => WriterId(read_u64(reader)?),
         None => return Err(corrupt("a sibling has an unknown writer")),
     };
-    let (dot, expiry) = (Dot { writer, hlc: header.read_age(reader)? }, header.read_expiry(reader)?);
+    Ok(Dot { writer, hlc: header.read_age(reader)? })
+}
+
+fn read_sibling<'a>(
+    reader: &mut Reader<'a>,
+    header: Header,
+    context: &Context,
+) -> Result<SiblingFields<'a>, EntryDecodeError> {
+    let (dot, expiry) = (read_dot(reader, header, context)?, header.read_expiry(reader)?);
     let (extension, content_type) =
         if header.has(HAS_ATTRIBUTES) { reader.read_attributes()? } else { Default::default() };
     Ok(SiblingFields { dot, value: reader.read_bytes()?, content_type, expiry, extension })

@@ -180,6 +180,9 @@ impl From<ServiceError> for CommandError {
             ServiceError::QuotaExceeded { .. } => Self::refused(format!(
                 "quota exceeded: {error}; delete keys, or have an admin raise the quota"
             )),
+            ServiceError::TooMuchGarbage { .. } => Self::refused(format!(
+                "quota exceeded: {error}; start or evict any member that is down, or have an admin raise the quota"
+            )),
             ServiceError::ContextTooLarge { limit } => Self::unavailable(format!(
                 "more than {limit} runs of members have written this key since garbage collection last advanced; see mangrove status"
             )),

@@ -58,6 +58,8 @@ pub struct WriteLimits {
     pub counter_day: Duration,
     /// The number of final contributions at which an increment compacts them.
     pub compaction_threshold: usize,
+    /// The garbage that even the smallest quota allows, in bytes. Only tests lower it.
+    pub garbage_limit_bytes_min: u64,
     /// The enabled safety rules. Only the simulator disables any.
     pub rules: Rules,
 }
@@ -70,6 +72,7 @@ impl Default for WriteLimits {
             context_writers_max: 256,
             counter_day: Duration::from_secs(24 * 60 * 60),
             compaction_threshold: 16,
+            garbage_limit_bytes_min: 64 << 20,
             rules: Rules::default(),
         }
     }
@@ -105,6 +108,15 @@ pub enum WriteLimitError {
     /// `usage_bytes` does not include the refused write.
     #[error("the prefix '{}' uses {usage_bytes} bytes of its quota of {limit_bytes}", model::prefix_to_percent(.prefix))]
     QuotaExceeded { prefix: Bytes, usage_bytes: u64, limit_bytes: u64 },
+    /// The write would leave too little room for garbage. The sizes do not include it.
+    #[error("the prefix '{}' has {garbage_bytes} bytes of garbage, of at most {garbage_limit_bytes}", model::prefix_to_percent(.prefix))]
+    TooMuchGarbage {
+        prefix: Bytes,
+        usage_bytes: u64,
+        limit_bytes: u64,
+        garbage_bytes: u64,
+        garbage_limit_bytes: u64,
+    },
     /// The write may succeed once the recount has ended.
     #[error("this member is still counting the bytes under a prefix that has a quota")]
     QuotaUncounted,

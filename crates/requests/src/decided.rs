@@ -179,15 +179,16 @@ impl Change for DecidedRequest {
     fn apply(&self, entry: &mut Entry, attempt: Attempt, env: Env<'_>) -> Result<bool, ReservationRequired> {
         let mut reservation = self.reservation.lock();
         *reservation = None;
-        let quotas = QuotaTransaction::new(Arc::clone(&self.quotas), self.limits.rules);
+        let (now_ms, horizon) = (self.visibility(env).now_ms, env.store.gc_bounds().horizon);
+        let quotas = QuotaTransaction::new(Arc::clone(&self.quotas), &self.limits, now_ms, horizon);
         let editor = EntryEditor {
             limits: &self.limits,
             snapshot: self.snapshot,
             incarnation: attempt.writer,
             clock: env.clock,
             wall_ms: env.now.wall_ms,
-            now_ms: self.visibility(env).now_ms,
-            horizon: env.store.gc_bounds().horizon,
+            now_ms,
+            horizon,
             quotas: quotas.check_for(&self.key),
             spared_dots: &[],
         };

@@ -396,8 +396,10 @@ impl WriteCoordinator<'_> {
         }))
     }
 
-    fn begin_quota_transaction(&self) -> Result<QuotaTransaction, StoreError> {
-        Ok(QuotaTransaction::new(self.quotas.current(self.store)?, self.limits.rules))
+    fn begin_quota_transaction(&self) -> Result<QuotaTransaction<'_>, StoreError> {
+        let table = self.quotas.current(self.store)?;
+        let EntryEditor { now_ms, horizon, .. } = self.editor();
+        Ok(QuotaTransaction::new(table, self.limits, now_ms, horizon))
     }
 
     /// Lends an editor for the current time to `edit`. It ignores quotas. The caller must hold the store's write lock, so

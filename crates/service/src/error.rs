@@ -104,6 +104,23 @@ pub enum ServiceError {
         /// The quota's limit.
         limit_bytes: u64,
     },
+    /// The garbage under a quota leaves no room for the write. Nothing was stored.
+    #[error(
+        "the deleted and expired keys under the prefix '{prefix}' take {garbage_bytes} of the {garbage_limit_bytes} bytes \
+         that its quota allows them, and wait until all members have synchronized and --forget-grace has passed"
+    )]
+    TooMuchGarbage {
+        /// The quota's prefix, percent-encoded.
+        prefix: String,
+        /// The usage without the refused write.
+        usage_bytes: u64,
+        /// The quota's limit.
+        limit_bytes: u64,
+        /// The garbage without the refused write.
+        garbage_bytes: u64,
+        /// The limit on the garbage.
+        garbage_limit_bytes: u64,
+    },
     /// The prefix has no quota at this member.
     #[error("no such quota")]
     NoSuchQuota,

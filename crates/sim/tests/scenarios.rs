@@ -114,7 +114,7 @@ scenario_tests! {
     t16_concurrent_field_adopts_extension: ComponentAdoptsLaterTtl,
     t17_reset_keeps_only_concurrent_increments: ResetLeavesMarkers,
     t18_write_after_missed_renewal_erases_nothing: KeepExpiredWithoutMajority,
-    q1_tombstones_use_quota: UsageIncludesTombstones,
+    q1_tombstones_stop_at_their_limit: QuotaLimitsGarbage,
     q2_growth_stops_at_quota: QuotaLimitsGrowth,
     q3_partitions_do_not_multiply_usage: TwiceQuotaStopsValues,
     q4_deletes_pass_far_above_quota: RemovalsIgnoreQuotas,

@@ -60,7 +60,6 @@ pub use store::change_log::ChangedKeys;
 pub use store::flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX, Flusher};
 pub use store::hints::{HINT_BYTES_MAX, HintPage, HintReader, Hints};
 pub use store::scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubScheduler};
-pub use store::stored_bytes;
 pub use store::{
     AmendmentPermission, BatchMergeOutcome, CompactionScheduler, CountStep, DEFERRED_INDEX_BYTES_MAX,
     DamagedRecord, DamagedRecordInfo, DataLoss, DiskState, EditedEntry, EntryCounts, FlushCallback,
@@ -72,6 +71,7 @@ pub use store::{
     StoreTransaction, StoredEntry, Tally, TombstoneStats, Totals, TransactionWrites, UnverifiedRecord,
     UpdateError, UpdateOutcome, enclosing_prefixes, read_all,
 };
+pub use store::{PrefixUsage, live_until_ms, stored_bytes};
 
 // Golden-file tests of the on-disk formats.
 #[cfg(test)]

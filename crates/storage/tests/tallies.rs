@@ -9,8 +9,8 @@ use model::{Context, Entry, Expiry, Hlc, Key, Sibling};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use storage::{
-    Engine, EngineKind, GcBounds, KeyCursor, MemoryEngine, Space, Store, Tally, ValuePart,
-    enclosing_prefixes, read_all,
+    Engine, EngineKind, GcBounds, KeyCursor, MemoryEngine, PrefixUsage, Space, Store, Tally, ValuePart,
+    enclosing_prefixes, live_until_ms, read_all,
 };
 
 use crate::common::*;
@@ -31,7 +31,8 @@ fn change_randomly(store: &Store, ms: u64, rng: &mut StdRng) {
         8..13 => _ = delete(store, &random_key(rng), dot(ms, 1)),
         13..16 => {
             let mut entry = Entry::default();
-            let sibling = Sibling::new(dot(ms, 2), "v".into(), None, Expiry::at(Hlc::new(ms + 50, 0)));
+            let expiry = Expiry::at(Hlc::new(ms + rng.random_range(1..2_000), 0));
+            let sibling = Sibling::new(dot(ms, 2), "v".into(), None, expiry);
             entry.write(&Context::default(), dot(ms, 2), Some(sibling));
             store.merge(&[(random_key(rng), entry)]).unwrap();
         }
@@ -90,8 +91,18 @@ fn assert_matches_records(store: &Store, engine: &dyn Engine, tally: &Tally) {
     });
     let totals = tally.totals();
     assert!(totals.is_complete);
-    assert_eq!(totals.keys, counts_of(&entries).keys);
-    assert_eq!(totals.bytes, stored_bytes(engine, prefix));
+    // The clock also moves back.
+    for now_ms in [300, 5_000, 0, 1_000].map(|ms| store.gc_bounds().horizon.millis() + ms) {
+        let live = entries.iter().filter(|(_, entry)| live_until_ms(entry) > now_ms);
+        let live_bytes = live.clone().map(|(key, entry)| storage::stored_bytes(key, entry)).sum();
+        let garbage_bytes = stored_bytes(engine, prefix) - live_bytes;
+        assert_eq!(
+            tally.usage_at(now_ms),
+            PrefixUsage { keys: live.count() as u64, live_bytes, garbage_bytes }
+        );
+        let sizes = store.live_sizes(prefix, None, 10_000, Hlc::new(now_ms, 0)).unwrap();
+        assert_eq!(sizes.iter().filter_map(|(_, bytes)| *bytes).sum::<u64>(), live_bytes);
+    }
     assert_eq!(totals.digest, root_of(&entries));
     let digests: Vec<_> =
         entries.iter().map(|(key, entry)| (key.clone(), entry.digest(key, &DIGEST_KEY))).collect();
@@ -182,15 +193,15 @@ fn large_values_count_with_their_whole_size(kind: EngineKind) {
     drop(store);
     let engine = open_engine(kind, dir.path());
     let store = open_store(engine.clone());
-    let sizes = store.live_sizes(b"a/", None, 10).unwrap();
-    assert_eq!(sizes.iter().map(|(_, bytes)| bytes).sum::<u64>(), stored_bytes(&*engine, b"a/"));
+    let sizes = store.live_sizes(b"a/", None, 10, Hlc::ZERO).unwrap();
+    assert_eq!(sizes.iter().filter_map(|(_, bytes)| *bytes).sum::<u64>(), stored_bytes(&*engine, b"a/"));
     let tally = store.track(b"a/");
     while store.recount(&tally).unwrap() {}
     assert_matches_records(&store, &*engine, &tally);
     for (key, _) in sizes {
         store.update(&key, |_| Ok::<_, ()>(Some(Entry::default()))).unwrap();
     }
-    assert_eq!((tally.totals().bytes, tally.totals().digest), (0, RangeDigest::ZERO));
+    assert_eq!((tally.usage_at(0), tally.totals().digest), (PrefixUsage::default(), RangeDigest::ZERO));
 }
 
 #[test]

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Limit the bytes under a prefix
 ///
-/// A member refuses a write that would exceed a quota, but never a delete. These commands need admin rights.
+/// A member refuses a write that would exceed a quota, but never the delete of a stored key. These commands need admin rights.
 #[derive(Debug, Args)]
 pub(crate) struct QuotaArgs {
     #[command(subcommand)]
@@ -37,7 +37,7 @@ struct SetArgs {
     /// Prefix to limit, such as team-a/. The empty one matches all keys
     prefix: OsString,
 
-    /// Limit on the size of all keys and records, such as 1GiB. With 0, keys can only be deleted
+    /// Limit on the size of the live keys and records, such as 1GiB. With 0, keys can only be deleted
     #[arg(value_parser = parse_limit)]
     limit: u64,
 
@@ -138,7 +138,7 @@ async fn list(ListArgs { common }: ListArgs) -> Result<(), CliError> {
         return Ok(());
     }
     let rows = view.quotas.iter().map(table_row).collect();
-    output::print(Screen::stdout().table(&["prefix", "keys", "usage", "limit", "used"], rows))
+    output::print(Screen::stdout().table(&["prefix", "keys", "usage", "limit", "used", "garbage"], rows))
 }
 
 fn table_row(quota: &QuotaView) -> Vec<TableCell> {
@@ -151,7 +151,12 @@ fn table_row(quota: &QuotaView) -> Vec<TableCell> {
     };
     let texts =
         [prefix, format_count(quota.keys), format_bytes(quota.usage_bytes), format_bytes(quota.limit_bytes)];
-    texts.into_iter().map(TableCell::plain).chain([used]).collect()
+    // A member of release 0.13 does not report its garbage.
+    let garbage = match quota.garbage_limit_bytes {
+        0 => "-".to_owned(),
+        limit_bytes => format!("{} of {}", format_bytes(quota.garbage_bytes), format_bytes(limit_bytes)),
+    };
+    texts.into_iter().map(TableCell::plain).chain([used, TableCell::plain(garbage)]).collect()
 }
 
 async fn remove(RemoveArgs { prefix, common }: RemoveArgs) -> Result<(), CliError> {

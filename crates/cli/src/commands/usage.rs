@@ -17,8 +17,8 @@ use crate::endpoint::EndpointArgs;
 
 /// Show keys and bytes by folder, largest first
 ///
-/// The bytes are those of the keys and their records on one node, without deleted keys. The command reads every key under
-/// the prefix, but no large values.
+/// The bytes are those of the keys and their records on one node, without deleted and expired keys, as a quota counts
+/// them. The command reads every key under the prefix, but few large values.
 #[derive(Debug, Args)]
 pub(crate) struct UsageArgs {
     /// Count only keys with this prefix, percent-encoded like keys

@@ -93,6 +93,12 @@ pub(crate) mod spec {
                 "With `quota-exceeded`, the prefix's usage without the refused write.",
             ),
             ("limit_bytes", byte_count(), "With `quota-exceeded`, the quota's limit."),
+            (
+                "garbage_bytes",
+                byte_count(),
+                "With `quota-exceeded`, the prefix's garbage, if that is the cause.",
+            ),
+            ("garbage_limit_bytes", byte_count(), "With `garbage_bytes`, its limit."),
         ]
         .map(|(name, schema, description)| {
             (name.to_owned(), RefOr::from(schema.description(Some(description))))
@@ -126,7 +132,7 @@ pub(crate) mod spec {
     }
 
     fn set() -> OperationSpec {
-        let description = "Limits the bytes under a prefix. This member applies the limit at once, and the others do so \
+        let description = "Limits the live data under a prefix. This member applies the limit at once, and the others do so \
                            once it has replicated. If the prefix takes more than a few seconds to count, the response \
                            has `counted` set to false.";
         let limit = byte_count().maximum(Some(i64::MAX));

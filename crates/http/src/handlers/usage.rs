@@ -37,7 +37,7 @@ pub(crate) mod spec {
     use crate::openapi::builder::*;
 
     pub(crate) fn operations() -> Vec<Endpoint> {
-        let description = "Counts the keys that have a value on this node, and the bytes of those keys and their \
+        let description = "Counts the keys that have an unexpired value on this node, and the bytes of those keys and their \
                            records. A page covers only some keys, so add up the pages until `next` is null.";
         let operation = OperationSpec::new("usage", "Get keys and bytes by folder", description)
             .tag(tag::BULK)

@@ -32,6 +32,22 @@ pub fn write_limit_error(limit_error: WriteLimitError) -> ServiceError {
             usage_bytes,
             limit_bytes,
         },
+        WriteLimitError::TooMuchGarbage {
+            prefix,
+            usage_bytes,
+            limit_bytes,
+            garbage_bytes,
+            garbage_limit_bytes,
+        } => {
+            let prefix = model::prefix_to_percent(&prefix);
+            ServiceError::TooMuchGarbage {
+                prefix,
+                usage_bytes,
+                limit_bytes,
+                garbage_bytes,
+                garbage_limit_bytes,
+            }
+        }
         WriteLimitError::QuotaUncounted => ServiceError::NotReady { reason: limit_error.to_string() },
         // Front ends reject overlong content types before they call the service.
         WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: limit_error.to_string() },

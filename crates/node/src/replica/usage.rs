@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::UsagePage;
-use model::{KEY_BYTES_MAX, Key, RESERVED_PREFIX};
+use model::{Hlc, KEY_BYTES_MAX, Key, RESERVED_PREFIX};
 use service::{ServiceError, UsageRequest};
 use storage::{Store, StoreError};
 
@@ -21,11 +21,12 @@ const FOLDER_OVERHEAD_BYTES: usize = 48;
 const PAGE_DURATION: Duration = Duration::from_millis(250);
 
 pub(crate) async fn measure(replica: Arc<Replica>, request: UsageRequest) -> Result<UsagePage, ServiceError> {
-    let page = run_blocking(&replica, move |replica| read_page(&replica.store, &request));
+    let now = Hlc::end_of_millisecond(replica.now_for_expiry().now_ms);
+    let page = run_blocking(&replica, move |replica| read_page(&replica.store, &request, now));
     page.await?.map_err(|error| to_service_error(&error))
 }
 
-fn read_page(store: &Store, request: &UsageRequest) -> Result<UsagePage, StoreError> {
+fn read_page(store: &Store, request: &UsageRequest, now: Hlc) -> Result<UsagePage, StoreError> {
     let started_at = Instant::now();
     let mut page = UsagePage::default();
     let mut after = request.after.clone();
@@ -34,7 +35,7 @@ fn read_page(store: &Store, request: &UsageRequest) -> Result<UsagePage, StoreEr
     loop {
         // The extra key shows whether another page follows.
         let read_limit = KEYS_PER_READ.min(request.limit.saturating_sub(key_count).saturating_add(1));
-        let sizes = store.live_sizes(&request.prefix, after.as_ref(), read_limit)?;
+        let sizes = store.live_sizes(&request.prefix, after.as_ref(), read_limit, now)?;
         if sizes.is_empty() {
             return Ok(page);
         }
@@ -50,7 +51,9 @@ fn read_page(store: &Store, request: &UsageRequest) -> Result<UsagePage, StoreEr
                 return Ok(page);
             }
             let folder_count = page.folders.len();
-            request.add_key(&mut page, &key, bytes);
+            if let Some(bytes) = bytes {
+                request.add_key(&mut page, &key, bytes);
+            }
             if let Some(folder) = page.folders.get(folder_count) {
                 page_bytes += folder.prefix.as_bytes().len() + FOLDER_OVERHEAD_BYTES;
             }

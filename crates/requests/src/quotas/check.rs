@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use gossip::rules::{Rule, Rules};
-use model::{Action, Entry, Key, Kind, Sibling};
-use storage::{Totals, enclosing_prefixes, stored_bytes};
+use gossip::rules::Rule;
+use model::{Action, Entry, Hlc, Key, Kind, Sibling};
+use storage::{enclosing_prefixes, live_until_ms, stored_bytes};
 
 use super::{Quota, QuotaCounters, QuotaTable};
 use crate::WriteOp;
-use crate::coordinator::WriteLimitError;
+use crate::coordinator::{WriteLimitError, WriteLimits};
 
 /// While a member is counting a prefix, it admits growth of the limit divided by this number. An application therefore
 /// keeps working during a long recount, but cannot use it to fill the disk.
@@ -52,22 +52,24 @@ impl From<&Action> for WriteKind {
 }
 
 /// The quotas during one transaction of the store.
-pub(crate) struct QuotaTransaction {
+pub(crate) struct QuotaTransaction<'l> {
     table: Arc<QuotaTable>,
-    rules: Rules,
-    /// The net growth that the tallies do not show yet, by the index of the quota.
-    uncommitted_bytes: RefCell<BTreeMap<usize, i64>>,
+    limits: &'l WriteLimits,
+    /// All writes and tallies are measured at this time, so that no expiry frees the same bytes twice.
+    now_ms: u64,
+    /// The net changes that the tallies do not show yet, by the index of the quota.
+    uncommitted: RefCell<BTreeMap<usize, Change>>,
 }
 
-impl QuotaTransaction {
-    pub fn new(table: Arc<QuotaTable>, rules: Rules) -> Self {
-        Self { table, rules, uncommitted_bytes: RefCell::default() }
+impl<'l> QuotaTransaction<'l> {
+    pub fn new(table: Arc<QuotaTable>, limits: &'l WriteLimits, now_ms: u64, horizon: Hlc) -> Self {
+        Self { table, limits, now_ms: now_ms.max(horizon.millis()), uncommitted: RefCell::default() }
     }
 
     /// Returns `None` if no quota applies to the key.
     pub fn check_for<'a>(&'a self, key: &'a Key) -> Option<QuotaCheck<'a>> {
         enclosing_prefixes(&self.table.quotas, key.as_bytes()).next()?;
-        let is_exempt = key.is_reserved() && self.rules.is_enabled(Rule::RemovalsIgnoreQuotas);
+        let is_exempt = key.is_reserved() && self.is_enabled(Rule::RemovalsIgnoreQuotas);
         (!is_exempt).then_some(QuotaCheck { key, transaction: self })
     }
 
@@ -81,25 +83,19 @@ impl QuotaTransaction {
         for (key, kind, before, after) in writes {
             let Some(check) = self.check_for(key) else { continue };
             let change = Change::between(check.measure(before), check.measure(after));
-            // A key that is created and deleted again leaves a new tombstone.
-            let enlarges_payload = kind == WriteKind::Value && (change.enlarges_payload || before.is_blank());
             for (_, quota) in enclosing_prefixes(&self.table.quotas, key.as_bytes()) {
                 let (_, total_kind, total) =
                     totals.entry(quota.index).or_insert((quota, kind, Change::default()));
-                total.bytes += change.bytes;
-                total.enlarges_payload |= enlarges_payload;
+                total.add(change);
                 if kind == WriteKind::Value {
                     *total_kind = kind;
                 }
             }
         }
         for &(quota, kind, total) in totals.values() {
-            if self.applies_to(kind) {
-                self.check(
-                    quota,
-                    Change { enlarges_payload: total.enlarges_payload && total.bytes > 0, ..total },
-                )?;
-            }
+            let enlarges_live_data = total.enlarges_live_data && total.live_bytes > 0;
+            let adds_data = total.adds_data && total.stored_bytes() > 0;
+            self.check(quota, kind, Change { enlarges_live_data, adds_data, ..total })?;
         }
         totals.values().for_each(|&(quota, _, total)| self.charge(quota, total));
         Ok(())
@@ -107,47 +103,72 @@ impl QuotaTransaction {
 
     /// Ends a transaction whose writes will be stored later.
     pub(crate) fn into_reservation(self) -> QuotaReservation {
-        let uncommitted_bytes = self.uncommitted_bytes.into_inner();
-        let growth = uncommitted_bytes.into_iter().filter_map(|(index, bytes)| {
+        let growth = self.uncommitted.into_inner().into_iter().filter_map(|(index, change)| {
             let counters = Arc::clone(&self.table.quotas.values().nth(index)?.counters);
-            let bytes = u64::try_from(bytes).ok()?;
-            counters.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
-            Some((counters, bytes))
+            let [live_bytes, garbage_bytes] =
+                [change.live_bytes, change.garbage_bytes].map(|bytes| bytes.max(0).cast_unsigned());
+            counters.reserved_live_bytes.fetch_add(live_bytes, Ordering::Relaxed);
+            counters.reserved_garbage_bytes.fetch_add(garbage_bytes, Ordering::Relaxed);
+            Some(ReservedGrowth { counters, live_bytes, garbage_bytes })
         });
         QuotaReservation(growth.collect())
     }
 
-    fn applies_to(&self, kind: WriteKind) -> bool {
-        kind == WriteKind::Value || !self.rules.is_enabled(Rule::RemovalsIgnoreQuotas)
+    fn is_enabled(&self, rule: Rule) -> bool {
+        self.limits.rules.is_enabled(rule)
     }
 
-    fn usage_bytes(&self, quota: &Quota, totals: Totals) -> u64 {
-        if totals.keys == 0 && !self.rules.is_enabled(Rule::UsageIncludesTombstones) {
-            return 0;
+    /// Returns the bytes of live data and of garbage, including the writes that are admitted but not stored.
+    fn usage(&self, quota: &Quota) -> (u64, u64) {
+        let (stored, counters) = (quota.usage_at(self.now_ms), &quota.counters);
+        let uncommitted = self.uncommitted.borrow().get(&quota.index).copied().unwrap_or_default();
+        let live_bytes = stored.live_bytes + counters.reserved_live_bytes.load(Ordering::Relaxed);
+        let garbage_bytes = stored.garbage_bytes + counters.reserved_garbage_bytes.load(Ordering::Relaxed);
+        (
+            live_bytes.saturating_add_signed(uncommitted.live_bytes),
+            garbage_bytes.saturating_add_signed(uncommitted.garbage_bytes),
+        )
+    }
+
+    /// Checks a write against one quota.
+    fn check(&self, quota: &Quota, kind: WriteKind, change: Change) -> Result<(), WriteLimitError> {
+        let is_exempt = kind == WriteKind::Exempt && self.is_enabled(Rule::RemovalsIgnoreQuotas);
+        if is_exempt && !change.adds_data {
+            return Ok(());
         }
-        (totals.bytes + quota.counters.reserved_bytes.load(Ordering::Relaxed))
-            .saturating_add_signed(self.uncommitted_bytes.borrow().get(&quota.index).copied().unwrap_or(0))
-    }
-
-    /// Checks the write of a value against one quota.
-    fn check(&self, quota: &Quota, change: Change) -> Result<(), WriteLimitError> {
-        let totals = quota.totals();
-        let usage_bytes = self.usage_bytes(quota, totals);
-        let limit_bytes = quota.limit_bytes;
-        let grows_beyond_limit = change.enlarges_payload
-            && usage_bytes.saturating_add_signed(change.bytes) > limit_bytes
-            && self.rules.is_enabled(Rule::QuotaLimitsGrowth);
+        let (limit_bytes, (usage_bytes, garbage_bytes)) = (quota.limit_bytes, self.usage(quota));
+        let new_usage_bytes = usage_bytes.saturating_add_signed(change.live_bytes);
+        let grows_beyond_limit = change.enlarges_live_data
+            && new_usage_bytes > limit_bytes
+            && self.is_enabled(Rule::QuotaLimitsGrowth);
         let is_far_beyond_limit =
-            usage_bytes > limit_bytes.saturating_mul(2) && self.rules.is_enabled(Rule::TwiceQuotaStopsValues);
-        if grows_beyond_limit || is_far_beyond_limit {
+            usage_bytes > limit_bytes.saturating_mul(2) && self.is_enabled(Rule::TwiceQuotaStopsValues);
+        let exceeds_quota = !is_exempt && (grows_beyond_limit || is_far_beyond_limit);
+        let lacks_garbage_room = change.adds_data
+            && garbage_bytes.saturating_add_signed(change.garbage_bytes)
+                > quota.garbage_room_bytes(new_usage_bytes, self.limits)
+            && self.is_enabled(Rule::QuotaLimitsGarbage);
+        if exceeds_quota || lacks_garbage_room {
             quota.counters.refused_writes.fetch_add(1, Ordering::Relaxed);
             let prefix = Bytes::copy_from_slice(quota.prefix());
-            return Err(WriteLimitError::QuotaExceeded { prefix, usage_bytes, limit_bytes });
+            let garbage_limit_bytes = quota.garbage_limit_bytes(self.limits);
+            return Err(if exceeds_quota {
+                WriteLimitError::QuotaExceeded { prefix, usage_bytes, limit_bytes }
+            } else {
+                WriteLimitError::TooMuchGarbage {
+                    prefix,
+                    usage_bytes,
+                    limit_bytes,
+                    garbage_bytes,
+                    garbage_limit_bytes,
+                }
+            });
         }
         let provisional_bytes = quota.counters.provisional_bytes.load(Ordering::Relaxed);
-        if change.enlarges_payload
-            && !totals.is_complete
-            && provisional_bytes.saturating_add_signed(change.bytes) > limit_bytes / PROVISIONAL_SHARE_DIVISOR
+        if (change.enlarges_live_data || change.adds_data)
+            && !quota.is_counted()
+            && provisional_bytes.saturating_add_signed(change.growth_bytes())
+                > limit_bytes / PROVISIONAL_SHARE_DIVISOR
         {
             return Err(WriteLimitError::QuotaUncounted);
         }
@@ -155,14 +176,14 @@ impl QuotaTransaction {
     }
 
     fn charge(&self, quota: &Quota, change: Change) {
-        if self.rules.is_enabled(Rule::QuotaCheckedPerOperation) {
-            *self.uncommitted_bytes.borrow_mut().entry(quota.index).or_default() += change.bytes;
+        if self.is_enabled(Rule::QuotaCheckedPerOperation) {
+            self.uncommitted.borrow_mut().entry(quota.index).or_default().add(change);
         }
-        if !quota.totals().is_complete {
+        if !quota.is_counted() {
             // The store's write lock keeps other writers out.
             let provisional_bytes = &quota.counters.provisional_bytes;
             provisional_bytes.store(
-                provisional_bytes.load(Ordering::Relaxed).saturating_add_signed(change.bytes),
+                provisional_bytes.load(Ordering::Relaxed).saturating_add_signed(change.growth_bytes()),
                 Ordering::Relaxed,
             );
         }
@@ -170,36 +191,74 @@ impl QuotaTransaction {
 }
 
 /// Growth that counts toward the usage of its quotas until this value is dropped.
-pub(crate) struct QuotaReservation(Vec<(Arc<QuotaCounters>, u64)>);
+pub(crate) struct QuotaReservation(Vec<ReservedGrowth>);
+
+struct ReservedGrowth {
+    counters: Arc<QuotaCounters>,
+    live_bytes: u64,
+    garbage_bytes: u64,
+}
 
 impl Drop for QuotaReservation {
     fn drop(&mut self) {
-        for (counters, bytes) in &self.0 {
-            counters.reserved_bytes.fetch_sub(*bytes, Ordering::Relaxed);
+        for ReservedGrowth { counters, live_bytes, garbage_bytes } in &self.0 {
+            counters.reserved_live_bytes.fetch_sub(*live_bytes, Ordering::Relaxed);
+            counters.reserved_garbage_bytes.fetch_sub(*garbage_bytes, Ordering::Relaxed);
         }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EntrySize {
-    stored_bytes: u64,
+    stored_bytes: i64,
     /// The size of the values alone. Each counts one more byte, so that an empty one is larger than none.
     payload_bytes: usize,
+    is_garbage: bool,
 }
 
-/// What one operation does to the size of its entry.
+impl EntrySize {
+    fn live_bytes(self) -> i64 {
+        if self.is_garbage { 0 } else { self.stored_bytes }
+    }
+}
+
+/// What operations do to the sizes of their entries.
 #[derive(Clone, Copy, Default)]
 struct Change {
-    bytes: i64,
-    enlarges_payload: bool,
+    live_bytes: i64,
+    garbage_bytes: i64,
+    /// Whether an entry becomes live, or gets larger values.
+    enlarges_live_data: bool,
+    /// Whether a key gets a record or larger values. The delete of an absent key adds a record too.
+    adds_data: bool,
 }
 
 impl Change {
     fn between(before: EntrySize, after: EntrySize) -> Self {
+        let live_bytes = after.live_bytes() - before.live_bytes();
+        let enlarges_payload = after.payload_bytes > before.payload_bytes;
         Self {
-            bytes: after.stored_bytes.cast_signed() - before.stored_bytes.cast_signed(),
-            enlarges_payload: after.payload_bytes > before.payload_bytes,
+            live_bytes,
+            garbage_bytes: after.stored_bytes - before.stored_bytes - live_bytes,
+            enlarges_live_data: !after.is_garbage && (before.is_garbage || enlarges_payload),
+            adds_data: enlarges_payload || (before.stored_bytes == 0 && after.stored_bytes > 0),
         }
+    }
+
+    fn add(&mut self, other: Self) {
+        self.live_bytes += other.live_bytes;
+        self.garbage_bytes += other.garbage_bytes;
+        self.enlarges_live_data |= other.enlarges_live_data;
+        self.adds_data |= other.adds_data;
+    }
+
+    fn stored_bytes(self) -> i64 {
+        self.live_bytes + self.garbage_bytes
+    }
+
+    /// Returns the growth of the live data or of all data, whichever is greater.
+    fn growth_bytes(self) -> i64 {
+        self.live_bytes.max(self.stored_bytes())
     }
 }
 
@@ -207,15 +266,16 @@ impl Change {
 #[derive(Clone, Copy)]
 pub struct QuotaCheck<'a> {
     key: &'a Key,
-    transaction: &'a QuotaTransaction,
+    transaction: &'a QuotaTransaction<'a>,
 }
 
 impl QuotaCheck<'_> {
     pub(crate) fn measure(self, entry: &Entry) -> EntrySize {
         let values = entry.siblings().iter().filter(|sibling| sibling.kind() != Kind::ResetMarker);
         EntrySize {
-            stored_bytes: stored_bytes(self.key, entry),
+            stored_bytes: stored_bytes(self.key, entry).cast_signed(),
             payload_bytes: values.map(payload_bytes).sum(),
+            is_garbage: live_until_ms(entry) <= self.transaction.now_ms,
         }
     }
 
@@ -228,9 +288,7 @@ impl QuotaCheck<'_> {
     ) -> Result<(), WriteLimitError> {
         let transaction = self.transaction;
         let change = Change::between(before, self.measure(after));
-        if transaction.applies_to(kind) {
-            self.quotas().try_for_each(|quota| transaction.check(quota, change))?;
-        }
+        self.quotas().try_for_each(|quota| transaction.check(quota, kind, change))?;
         self.quotas().for_each(|quota| transaction.charge(quota, change));
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! Limits the bytes under key prefixes.
 //!
 //! A *quota* is a reserved key: [`Key::QUOTA_PREFIX`] and the prefix. Its value is the limit in decimal, and its latest
-//! sibling wins. Each member compares the limit with its own *usage*, the bytes that the store's tally of the prefix shows.
+//! sibling wins. Each member compares the limit with its own *usage*, the live data that the store's tally of the prefix
+//! shows. The prefix's garbage has a separate limit, because no client can remove it. [`PrefixUsage`] defines both.
 //! Members do not coordinate, so concurrent writes at several of them can exceed a quota together.
 
 mod check;
@@ -13,14 +14,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use model::{Entry, Key, KeyError};
 use parking_lot::{Mutex, RwLock};
-use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow, Seq, Store, StoreError, Tally, Totals};
+use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow, PrefixUsage, Seq, Store, StoreError, Tally};
 
 pub use self::check::QuotaCheck;
 pub(crate) use self::check::{QuotaReservation, QuotaTransaction, WriteKind};
+use crate::coordinator::WriteLimits;
 
 const PAGE_ROWS: usize = 256;
 /// A load does this many steps of the recount itself, so that no write finds a small prefix uncounted.
 const RECOUNT_STEPS_PER_LOAD: usize = 16;
+/// A large quota allows this multiple of its limit as garbage.
+const GARBAGE_LIMIT_FACTOR: u64 = 4;
+/// A delete must always succeed, so each live byte reserves this much room for garbage. The markers that a delete leaves can
+/// be larger than a tiny value.
+const GARBAGE_PER_LIVE_BYTE: u64 = 2;
 
 /// Returns the key that stores the quota of `prefix`.
 ///
@@ -56,7 +63,8 @@ struct QuotaCounters {
     /// The net growth that was admitted while the tally was incomplete.
     provisional_bytes: AtomicU64,
     /// The growth of the conditional writes that a majority is deciding.
-    reserved_bytes: AtomicU64,
+    reserved_live_bytes: AtomicU64,
+    reserved_garbage_bytes: AtomicU64,
 }
 
 impl Quota {
@@ -64,8 +72,23 @@ impl Quota {
         self.tally.prefix()
     }
 
-    pub fn totals(&self) -> Totals {
-        self.tally.totals()
+    /// The result is too low unless [`Self::is_counted`].
+    pub fn usage_at(&self, now_ms: u64) -> PrefixUsage {
+        self.tally.usage_at(now_ms)
+    }
+
+    pub fn is_counted(&self) -> bool {
+        self.tally.totals().is_complete
+    }
+
+    pub fn garbage_limit_bytes(&self, limits: &WriteLimits) -> u64 {
+        self.limit_bytes.saturating_mul(GARBAGE_LIMIT_FACTOR).max(limits.garbage_limit_bytes_min)
+    }
+
+    /// Returns the most garbage beside which this much live data can still be deleted or expire within the garbage limit.
+    pub fn garbage_room_bytes(&self, live_bytes: u64, limits: &WriteLimits) -> u64 {
+        self.garbage_limit_bytes(limits)
+            - live_bytes.min(self.limit_bytes).saturating_mul(GARBAGE_PER_LIVE_BYTE)
     }
 
     pub fn refused_writes(&self) -> u64 {

@@ -12,10 +12,10 @@ const LIMIT_BYTES: u64 = 1_000;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
-        rule: Rule::UsageIncludesTombstones,
-        description: "A client creates and deletes one key after another. If their tombstones did not count, it would \
+        rule: Rule::QuotaLimitsGarbage,
+        description: "A client creates and deletes one key after another. If their tombstones had no limit, it would \
                 fill the disk although the prefix looks empty.",
-        configure: default_config,
+        configure: |config| config.limits.garbage_limit_bytes_min = 0,
         script: create_and_delete_keys,
     },
     Scenario {
@@ -62,7 +62,7 @@ impl World {
 
 fn create_and_delete_keys(world: &mut World) -> Result<(), Violation> {
     world.start_cluster_with_quota(1)?;
-    for number in 0..50 {
+    for number in 0..120 {
         world.request(h(1), number, OpKind::Put(number.into()));
         world.request(h(1), number, OpKind::Delete);
     }

@@ -280,6 +280,7 @@ impl Store {
                         token: *token,
                         old_state: previous.entry_state,
                         new_state,
+                        live_until_ms: (0, 0),
                         change_log_offset: None,
                     };
                     txn.changes.push(change);

@@ -2,9 +2,10 @@
 
 use std::ops::Bound;
 
-use model::Key;
+use model::{Hlc, Key};
 
 use super::list::prefix_successor;
+use super::prefix_usage::{live_until_ms, live_until_ms_from_head};
 use super::record::{self, RecordHeader};
 use super::txn::EntryState;
 use super::{GcCursor, Store, StoreError, StoreState, deleted_keys};
@@ -61,6 +62,8 @@ pub struct KeyDigests {
 pub(super) struct RecordHead {
     pub(super) header: RecordHeader,
     record_len: usize,
+    /// `None` if only the whole record shows it.
+    live_until_ms: Option<u64>,
 }
 
 impl RecordHead {
@@ -139,7 +142,7 @@ impl KeyRange {
 
 impl Store {
     /// Returns the next live keys of a prefix, at most `limit`, with the stored size of each key and its record. An empty
-    /// result is the end. It includes reserved keys, and values that have expired but are still stored.
+    /// result is the end. It includes reserved keys. A key that is garbage at `now` has no size.
     ///
     /// # Errors
     /// See [`Store::list`].
@@ -148,7 +151,8 @@ impl Store {
         prefix: &[u8],
         after: Option<&Key>,
         limit: usize,
-    ) -> Result<Vec<(Key, u64)>, StoreError> {
+        now: Hlc,
+    ) -> Result<Vec<(Key, Option<u64>)>, StoreError> {
         let mut range = KeyRange { prefix: prefix.into(), after: after.cloned(), last: None };
         let mut sizes = Vec::new();
         // All keys of a read may be deleted before their records are read.
@@ -157,8 +161,9 @@ impl Store {
             let Some(last) = keys.last() else { break };
             range.after = Some(last.clone());
             for key in keys {
-                if let Some(head) = self.read_head(&key)?.filter(|head| head.header.is_live) {
-                    let bytes = head.state(&key, &GcCursor::default()).bytes();
+                if let Some((head, live_until_ms)) = self.read_head_and_live_until(&key)? {
+                    let is_live = live_until_ms > self.read_time(&key, now).millis();
+                    let bytes = is_live.then(|| head.state(&key, &GcCursor::default()).bytes());
                     sizes.push((key, bytes));
                 }
             }
@@ -239,6 +244,20 @@ impl Store {
             let record = record.map_err(|error| self.fail_record_read(key, error))?;
             record_len = record.map_or(record_len, |record| record.len());
         }
-        Ok(Some(RecordHead { header, record_len }))
+        Ok(Some(RecordHead { header, record_len, live_until_ms: live_until_ms_from_head(&head) }))
+    }
+
+    /// Also returns the entry's [`live_until_ms`]. That needs the whole record of an entry with a TTL and several siblings or
+    /// writers.
+    pub(super) fn read_head_and_live_until(
+        &self,
+        key: &Key,
+    ) -> Result<Option<(RecordHead, u64)>, StoreError> {
+        let Some(head) = self.read_head(key)? else { return Ok(None) };
+        if let Some(until_ms) = head.live_until_ms {
+            return Ok(Some((head, until_ms)));
+        }
+        let loaded = self.read_record(key, &record::engine_key(key.token().0, key.as_bytes()))?;
+        Ok(Some((head, live_until_ms(&loaded.entry))))
     }
 }

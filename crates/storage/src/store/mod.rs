@@ -45,7 +45,7 @@
 //! | `expired_keys` | the live keys that listings and counts must omit |
 //! | `key_index`, `key_buffer` | deferred writes to the key index, and its repair after a crash |
 //! | `key_order`, `deleted_keys` | reading the sizes and digests of a prefix, and the further index that this needs |
-//! | `tally` | the totals of tracked prefixes |
+//! | `tally`, `prefix_usage` | the totals of tracked prefixes; their live data and garbage |
 //! | `gc`, `gc_bounds` | garbage collection of tombstones and expired values |
 //! | `catalogue` | the delay of expiry for the readers of chosen keys |
 //! | `budget` | the limit on data accepted from other members when the disk is nearly full |
@@ -83,6 +83,7 @@ mod maintenance;
 mod merge;
 mod open;
 mod open_report;
+mod prefix_usage;
 mod reclaim;
 pub(crate) mod record;
 mod record_batch;
@@ -132,6 +133,7 @@ use merkle::{RangeDigest, Tree, TreeSnapshot};
 use model::{DigestKey, Entry, Key};
 pub use open_report::{DamagedRecordInfo, GapStatus, LISTED_DAMAGED_RECORDS_MAX, OpenReport, ReadFailure};
 use parking_lot::Mutex;
+pub use prefix_usage::{PrefixUsage, live_until_ms};
 use reclaim::ChurnCounters;
 pub use reclaim::{CompactionScheduler, DiskState};
 pub use record::stored_bytes;

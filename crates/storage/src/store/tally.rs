@@ -8,11 +8,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use merkle::RangeDigest;
-use model::Key;
+use model::{Hlc, Key, RESERVED_PREFIX};
 use parking_lot::Mutex;
 
 use super::key_order::KeyCursor;
-use super::txn::{EntryState, WriteTxn};
+use super::prefix_usage::{PrefixUsage, UsageCounter};
+use super::txn::{EntryState, KeyChange, WriteTxn};
 use super::{Seq, Store, StoreError, deleted_keys};
 use crate::engine::Space;
 
@@ -25,7 +26,7 @@ pub struct Tally(Arc<SharedTally>);
 #[derive(Debug)]
 struct SharedTally {
     prefix: Box<[u8]>,
-    /// It changes only under the store's write lock.
+    /// The counted records change only under the store's write lock.
     count: Mutex<Count>,
     /// A step of the recount holds this lock, and takes the store's write lock inside it.
     cursor: Mutex<KeyCursor>,
@@ -34,6 +35,7 @@ struct SharedTally {
 #[derive(Debug)]
 struct Count {
     totals: Totals,
+    usage: UsageCounter,
     /// The last key that an incomplete recount has passed.
     counted_up_to: Option<Key>,
 }
@@ -41,10 +43,6 @@ struct Count {
 /// The totals of a prefix.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// The number of entries that have a value, even an expired one.
-    pub keys: u64,
-    /// The size of all keys and records, including the tombstones that have not been purged.
-    pub bytes: u64,
     /// The digest of the entries that are in the Merkle tree.
     pub digest: RangeDigest,
     /// Whether the recount has ended. Until then, the totals cover only the first keys.
@@ -53,11 +51,14 @@ pub struct Totals {
     pub last_change: Seq,
 }
 
-impl Totals {
-    fn replace(&mut self, old: EntryState, new: EntryState) {
-        self.keys = (self.keys + u64::from(new.is_live())).saturating_sub(u64::from(old.is_live()));
-        self.bytes = (self.bytes + new.bytes()).saturating_sub(old.bytes());
-        self.digest = self.digest.add(RangeDigest::delta(old.tree_digest(), new.tree_digest()));
+impl Count {
+    fn apply(&mut self, change: &KeyChange<'_>) {
+        let (old, new) = (change.old_state, change.new_state);
+        self.totals.digest = self.totals.digest.add(RangeDigest::delta(old.tree_digest(), new.tree_digest()));
+        if !change.key.starts_with(RESERVED_PREFIX) {
+            self.usage.remove(old.bytes(), change.live_until_ms.0);
+            self.usage.add(new.bytes(), change.live_until_ms.1);
+        }
     }
 }
 
@@ -74,6 +75,12 @@ impl Tally {
         self.0.count.lock().totals
     }
 
+    /// Like [`Self::totals`], for the usage at a Unix time. A time before the expiry horizon may count as that horizon.
+    #[must_use]
+    pub fn usage_at(&self, now_ms: u64) -> PrefixUsage {
+        self.0.count.lock().usage.usage_at(now_ms)
+    }
+
     /// Returns whether anything but the store has a handle.
     fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.0) > 1
@@ -86,7 +93,7 @@ pub(super) struct Tallies(BTreeMap<Box<[u8]>, Tally>);
 
 impl Tallies {
     /// Adds the changes of a transaction whose last write has the number `last_seq`.
-    pub(super) fn record(&mut self, txn: &WriteTxn<'_>, last_seq: Seq) {
+    pub(super) fn record(&mut self, txn: &WriteTxn<'_>, last_seq: Seq, horizon: Hlc) {
         if self.0.is_empty() {
             return;
         }
@@ -95,10 +102,11 @@ impl Tallies {
             for (_, tally) in enclosing_prefixes(&self.0, change.key) {
                 has_unused |= !tally.is_in_use();
                 let mut count = tally.0.count.lock();
+                count.usage.raise_horizon(horizon);
                 if count.totals.is_complete
                     || count.counted_up_to.as_ref().is_some_and(|last| change.key <= last.as_bytes())
                 {
-                    count.totals.replace(change.old_state, change.new_state);
+                    count.apply(change);
                 }
                 if !txn.is_gc {
                     count.totals.last_change = last_seq;
@@ -147,7 +155,7 @@ impl Store {
         }
         state.tallies.remove_unused();
         let totals = Totals { last_change: self.last_assigned_seq(), ..Totals::default() };
-        let count = Mutex::new(Count { totals, counted_up_to: None });
+        let count = Mutex::new(Count { totals, usage: UsageCounter::default(), counted_up_to: None });
         let cursor = Mutex::new(KeyCursor::new(prefix, None, None));
         let tally = Tally(Arc::new(SharedTally { prefix: prefix.into(), count, cursor }));
         state.tallies.0.insert(prefix.into(), tally.clone());
@@ -171,34 +179,46 @@ impl Store {
         let step = self.plan_step(&mut cursor, KEYS_PER_RECOUNT_STEP)?;
         let mut prefetched = BTreeMap::new();
         for key in &step.expected_keys {
-            prefetched.insert(key.clone(), (self.write_counters.get(key.token().0), self.read_head(key)?));
+            let write_count = self.write_counters.get(key.token().0);
+            prefetched.insert(key.clone(), (write_count, self.read_head_and_live_until(key)?));
         }
         let mut state = self.lock_if_open()?;
-        let mut totals = tally.totals();
         let keys = self.stored_keys(&state, &step)?;
         let mut stale_rows = WriteTxn::for_gc(0);
+        let mut additions = Vec::with_capacity(keys.len());
         for key in &keys {
             let head = match prefetched.get(key) {
                 Some((write_count, head)) if *write_count == self.write_counters.get(key.token().0) => *head,
-                _ => self.read_head(key)?,
+                _ => self.read_head_and_live_until(key)?,
             };
             match head {
-                Some(head) => totals.replace(EntryState::Absent, head.state(key, &state.gc_cursor)),
+                Some((head, live_until_ms)) => additions.push(KeyChange {
+                    key: key.as_bytes(),
+                    token: key.token().0,
+                    old_state: EntryState::Absent,
+                    new_state: head.state(key, &state.gc_cursor),
+                    live_until_ms: (0, live_until_ms),
+                    change_log_offset: None,
+                }),
                 None => {
                     stale_rows.delete_index_row(Space::Tombstones, deleted_keys::encode_row(key.as_bytes()))
                 }
             }
         }
         let counted_up_to = cursor.advance(step, &keys);
-        totals.is_complete = counted_up_to.is_none();
-        if totals.is_complete {
+        let is_complete = counted_up_to.is_none();
+        if is_complete {
             // This releases the keys that the cursor has read ahead.
             *cursor = KeyCursor::new(&[], None, None);
         }
-        *tally.0.count.lock() = Count { totals, counted_up_to };
+        let mut count = tally.0.count.lock();
+        count.usage.raise_horizon(self.gc_bounds().horizon);
+        additions.iter().for_each(|addition| count.apply(addition));
+        (count.totals.is_complete, count.counted_up_to) = (is_complete, counted_up_to);
+        drop(count);
         if self.has_write_capacity() {
             self.commit(&mut state, stale_rows)?;
         }
-        Ok(!totals.is_complete)
+        Ok(!is_complete)
     }
 }

@@ -13,6 +13,7 @@ use model::{DigestKey, Entry, Hlc, Key, RESERVED_PREFIX};
 use super::GcCursor;
 use super::conflicts::has_conflict;
 use super::deleted_keys::{self, IndexProgress};
+use super::prefix_usage::live_until_ms;
 use super::record::{RecordHeader, decode, decode_engine_key, split_engine_key, tombstone_gc_time};
 use crate::engine::checksum::{self, Checksum};
 use crate::engine::{Batch, BatchKind, Engine, EngineError, RowKey, Space, ValuePart, WriteOp};
@@ -91,6 +92,7 @@ pub(super) struct PreviousRecord {
     pub(super) digest: Option<u128>,
     pub(super) times: IndexTimes,
     pub(super) entry_state: EntryState,
+    live_until_ms: u64,
     /// The result of `hash_siblings`. A write appears in the change log only if it changes this hash.
     siblings_hash: u64,
     has_conflict: bool,
@@ -111,6 +113,7 @@ impl PreviousRecord {
             digest: loaded.digest,
             times,
             entry_state,
+            live_until_ms: live_until_ms(&loaded.entry),
             siblings_hash: hash_siblings(&loaded.entry),
             has_conflict: has_conflict(&loaded.entry),
         }
@@ -135,6 +138,8 @@ pub(super) struct KeyChange<'a> {
     pub(super) token: u64,
     pub(super) old_state: EntryState,
     pub(super) new_state: EntryState,
+    /// The [`live_until_ms`] of the old entry and of the new one.
+    pub(super) live_until_ms: (u64, u64),
     /// The zero-based position of this write in the transaction. `None` if the siblings did not change, in
     /// which case the write does not appear in the change log.
     pub(super) change_log_offset: Option<u64>,
@@ -148,6 +153,7 @@ pub(crate) type NewRecord<'a> = Option<(&'a Entry, u128, Bytes)>;
 pub(super) struct RecordSummary {
     header: RecordHeader,
     pub(super) times: IndexTimes,
+    live_until_ms: u64,
     siblings_hash: u64,
     has_conflict: bool,
 }
@@ -157,6 +163,7 @@ impl RecordSummary {
         RecordSummary {
             header: RecordHeader::new(entry, digest),
             times: IndexTimes::from_entry(entry),
+            live_until_ms: live_until_ms(entry),
             siblings_hash: hash_siblings(entry),
             has_conflict: has_conflict(entry),
         }
@@ -266,6 +273,7 @@ impl<'a> WriteTxn<'a> {
             self.conflict_changes.push((token, has_conflict));
         }
         let siblings_hash = new_record.as_ref().map_or(0, |(summary, _)| summary.siblings_hash);
+        let live_until_ms = new_record.as_ref().map_or(0, |(summary, _)| summary.live_until_ms);
         let change_log_offset = (siblings_hash != previous.siblings_hash).then_some(self.write_count());
         let (digest, record) = new_record.map(|(summary, record)| (summary.header.digest, record)).unzip();
         let checksum_delta =
@@ -278,6 +286,7 @@ impl<'a> WriteTxn<'a> {
             token,
             old_state: previous.entry_state,
             new_state,
+            live_until_ms: (previous.live_until_ms, live_until_ms),
             change_log_offset,
         });
     }
@@ -424,7 +433,7 @@ impl Store {
             _ => self.assign_seqs(write_count),
         };
         // A reader of the replication log must find each of its changes in the tallies.
-        state.tallies.record(&txn, seq);
+        state.tallies.record(&txn, seq, self.gc_bounds().horizon);
         self.append_to_change_log(&txn, write_count, seq);
         self.append_to_replication_log(&txn, write_count, seq);
         if !txn.is_gc {

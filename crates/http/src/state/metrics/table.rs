@@ -215,8 +215,12 @@ table! {
             "The quota of a prefix, which is percent-encoded. The metrics of quotas cover the 100 fullest, and are \
              absent on followers.";
         QUOTA_USAGE Gauge "mangrove_quota_usage_bytes" ["prefix"]
-            "Bytes of the keys and records under a prefix that has a quota, including siblings and tombstones. It is \
-             too low while the member counts the prefix after a start.";
+            "Bytes of the live keys and records under a prefix that has a quota, including siblings. It is too low while \
+             the member counts the prefix after a start.";
+        QUOTA_GARBAGE Gauge "mangrove_quota_garbage_bytes" ["prefix"]
+            "Bytes of the deleted and expired keys under a prefix that has a quota.";
+        QUOTA_GARBAGE_LIMIT Gauge "mangrove_quota_garbage_limit_bytes" ["prefix"]
+            "The limit on those bytes.";
         QUOTA_REFUSED_WRITES Counter "mangrove_quota_refused_writes_total" ["prefix"]
             "Writes that this member has refused because of the quota of a prefix.";
     }

@@ -7,7 +7,7 @@ use api::QuotasView;
 use futures_util::future::BoxFuture;
 use model::{Key, Preconditions, Tags, prefix_to_percent};
 use requests::WriteOp;
-use requests::quotas::{encode_limit, quota_key};
+use requests::quotas::{Quota, encode_limit, quota_key};
 use service::{QUOTAS_MAX, QuotaService, ServiceError, WriteOptions};
 
 use super::MemberService;
@@ -59,8 +59,7 @@ impl MemberService {
         let started_at = Instant::now();
         loop {
             let member = self.member_with_current_quotas().await?;
-            let is_counted =
-                member.quotas.last_loaded().get(&prefix).is_none_or(|quota| quota.totals().is_complete);
+            let is_counted = member.quotas.last_loaded().get(&prefix).is_none_or(Quota::is_counted);
             if is_counted || started_at.elapsed() >= RECOUNT_TIMEOUT {
                 let mut view = member.quotas_view();
                 view.quotas.retain(|quota| quota.prefix == encoded_prefix);
