@@ -434,3 +434,18 @@ fn quota_that_probably_misses_its_keys_gets_a_warning() {
         assert!(output.stderr.contains("one literal prefix"), "{}", output.stderr);
     }
 }
+
+#[test]
+fn change_of_a_quota_refuses_conditions() {
+    let cluster = Cluster::start(1, &[]);
+    let api = cluster.api(0);
+    set_quota(api, "a/", "5000");
+    let date = "Sat, 01 Jan 2000 00:00:00 GMT";
+    for condition in [("if-match", "\"other\""), ("if-none-match", "*"), ("if-unmodified-since", date)] {
+        for (method, body) in [(Method::PUT, r#"{"limit_bytes": 1}"#), (Method::DELETE, "")] {
+            let response = api.send(method, "/v1/quotas?prefix=a/", &[JSON, condition], body).unwrap();
+            assert_eq!(response.problem_type().as_deref(), Some("bad-header"), "{}", response.text());
+        }
+    }
+    assert_eq!(limits(api), json!({ "a/": 5_000 }));
+}

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, State};
-use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use service::{QUOTA_PREFIX_BYTES_MAX, Service};
 
@@ -27,8 +27,10 @@ pub(crate) async fn set<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
     QuotaPrefix(prefix): QuotaPrefix,
+    headers: HeaderMap,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
+    reject_conditions(&headers)?;
     let limit_bytes = JsonFields::parse(&body, &["limit_bytes"])?.take_number("limit_bytes")?;
     json_response(&app.service.admin(&access)?.set_quota(prefix, limit_bytes).await?)
 }
@@ -37,9 +39,21 @@ pub(crate) async fn remove<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
     QuotaPrefix(prefix): QuotaPrefix,
+    headers: HeaderMap,
 ) -> Result<Response, Problem> {
+    reject_conditions(&headers)?;
     app.service.admin(&access)?.remove_quota(prefix).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// A quota has no entity tag and no date, and a change must not silently become unconditional.
+fn reject_conditions(headers: &HeaderMap) -> Result<(), Problem> {
+    let mut conditions = [header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE].into_iter();
+    let Some(name) = conditions.find(|name| headers.contains_key(name)) else { return Ok(()) };
+    let detail = format!(
+        "A change of a quota cannot have the condition {name}. Nothing has changed; omit the header."
+    );
+    Err(Problem::new(ProblemKind::BadHeader, detail))
 }
 
 /// Extracts the parameter `prefix`. It is required, so that nobody limits all keys by omitting it.
@@ -145,7 +159,7 @@ pub(crate) mod spec {
             .problems(&[
                 COMMON_PROBLEMS,
                 JSON_BODY_PROBLEMS,
-                &[TooManyQuotas, MemberRequired, WritesStopped, DiskNearlyFull],
+                &[BadHeader, TooManyQuotas, MemberRequired, WritesStopped, DiskNearlyFull],
             ])
     }
 
@@ -154,6 +168,6 @@ pub(crate) mod spec {
             .tag(tag::QUOTAS)
             .parameters([prefix()])
             .response(StatusCode::NO_CONTENT, "The quota was removed.", &[], [])
-            .problems(&[COMMON_PROBLEMS, &[NoSuchQuota, MemberRequired, WritesStopped]])
+            .problems(&[COMMON_PROBLEMS, &[BadHeader, NoSuchQuota, MemberRequired, WritesStopped]])
     }
 }
