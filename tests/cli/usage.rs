@@ -52,6 +52,9 @@ fn members_and_followers_show_the_largest_folder_first() {
     assert_eq!(usage(member, &["--delimiter", ""])["direct"], report["total"]);
     assert_eq!(usage(member, &["none/"])["total"], json!({"keys": 0, "bytes": 0}));
 
+    assert!(
+        run_cli(member, &["usage", "--delimiter", ":"]).expect_code(0).stdout_text().contains("\nuser: ")
+    );
     let table = run_cli(member, &["usage", "--limit", "1"]).expect_code(0).stdout_text();
     let lines = Vec::from_iter(table.lines().map(|line| Vec::from_iter(line.split_whitespace()).join(" ")));
     let starts = ["folder keys size", "b/ 1 ", "1 smaller folder 2 ", "no folder 3 ", "in total 6 "];

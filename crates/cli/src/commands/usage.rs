@@ -81,7 +81,11 @@ pub(crate) async fn run(arguments: UsageArgs) -> Result<(), CliError> {
         }
     }
     let report = builder.finish();
-    if arguments.json { output::print_json(&report) } else { output::print(report.render(Screen::stdout())) }
+    if arguments.json {
+        output::print_json(&report)
+    } else {
+        output::print(report.render(&delimiter, Screen::stdout()))
+    }
 }
 
 /// Adds up pages. It keeps only the largest folders, so its memory does not depend on their number.
@@ -128,9 +132,10 @@ impl ReportBuilder {
 
 impl Report {
     /// Renders a table. The labels of the last rows contain a space, which no percent-encoded folder does.
-    fn render(&self, screen: Screen) -> String {
-        let mut rows =
-            Vec::from_iter(self.folders.iter().map(|folder| (folder.prefix.to_percent(), folder.usage)));
+    fn render(&self, delimiter: &[u8], screen: Screen) -> String {
+        let mut rows = Vec::from_iter(
+            self.folders.iter().map(|folder| (folder_label(&folder.prefix, delimiter), folder.usage)),
+        );
         if self.other_folders.count > 0 {
             let label = pluralize(self.other_folders.count, "smaller folder", "smaller folders");
             rows.push((label, self.other_folders.usage));
@@ -146,6 +151,14 @@ impl Report {
         });
         screen.table(&["folder", "keys", "size"], cells.collect())
     }
+}
+
+/// Percent-encodes a folder, except for the delimiter's characters that an argument accepts as they are.
+fn folder_label(folder: &Key, delimiter: &[u8]) -> String {
+    let literals = delimiter.iter().filter(|byte| byte.is_ascii_graphic() && **byte != b'%');
+    literals.fold(folder.to_percent(), |label, byte| {
+        label.replace(&format!("%{byte:02X}"), &char::from(*byte).to_string())
+    })
 }
 
 #[cfg(test)]
