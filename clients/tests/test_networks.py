@@ -69,6 +69,8 @@ JAVASCRIPT = """
 import { Client } from "mangrove-client";
 console.log(await new Client().get("k", { timeout: Number(process.env.TIMEOUT) }).then(({ text }) => text, String));
 """
+# Cargo puts the examples beside the program.
+RUST = 'exec "$(dirname "$(command -v mangrove)")/examples/get" k "$TIMEOUT"'
 # Each client has its command, and the start of the line that it prints if it reaches no node.
 CLIENTS = {
     "python": ([sys.executable, "-uc", PYTHON.format(f"mangrove.Client().{GET}")], "UnavailableError"),
@@ -77,6 +79,7 @@ CLIENTS = {
         "UnavailableError",
     ),
     "javascript": (["node", "--input-type=module", "-e", JAVASCRIPT], "UnavailableError"),
+    "rust": (["sh", "-c", RUST], "unavailable"),
     "command": (["mangrove", "get", "k"], "mangrove: http"),
 }
 
@@ -146,8 +149,6 @@ def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Network]:
 @pytest.mark.parametrize("name", CASES)
 def test_connection(network: Network, name: str, client: str) -> None:
     case, (program, failure) = CASES[name], CLIENTS[client]
-    if (name, client) == ("slow name server", "command"):
-        pytest.xfail("the commands give a connection 2 s, including its lookup")
     network.prepare(case)
     settings = {
         "MANGROVE_ENDPOINTS": case.endpoint,

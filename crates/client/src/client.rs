@@ -28,7 +28,8 @@ const KEY_WATCHES_MAX: usize = 16;
 /// The timeouts, limits and credentials of a client.
 #[derive(Clone)]
 pub struct ClientOptions {
-    /// The timeout for connecting to one endpoint.
+    /// The timeout for the TCP connection to one endpoint, and then for its TLS handshake. The lookup of a host name
+    /// has up to 15 s before that, within `request_time_max`.
     pub connect_time_max: Duration,
     /// The timeout for a request to one endpoint.
     ///

@@ -7,16 +7,19 @@
 mod proxy;
 mod proxy_variables;
 mod stream;
+mod tcp;
 
 use std::error::Error as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, ready};
+use futures_util::{FutureExt, TryFutureExt};
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Frame, Incoming};
 use hyper::{HeaderMap, Request, StatusCode, Uri};
-use hyper_rustls::HttpsConnectorBuilder;
-use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::{self, Client, ResponseFuture};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
@@ -32,6 +35,7 @@ use self::proxy::{ProxyConnector, connect_either, tunnel};
 use self::proxy_variables::matcher_from_env;
 pub(crate) use self::stream::ConnectionHistory;
 use self::stream::{Connector, RecordingStream};
+use self::tcp::{LOOKUP_TIMEOUT, tcp_connector};
 use crate::certificate::{ClientCertificate, describe_certificate_refusal, present};
 use crate::endpoint;
 pub use crate::endpoint::base_url;
@@ -41,19 +45,12 @@ use crate::error::{Error, with_causes};
 /// the client never reuses one that is about to be closed.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The interval between TCP keepalive probes on an idle connection.
-const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-
 /// The upper bound on every request timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// The minimum transfer rate. A body that moves at least this fast never hits the idle timeout. The rate is
 /// 32 kbit/s, which is half the speed of the slowest supported link.
 const BYTES_PER_SECOND_MIN: u32 = 4_000;
-
-/// The kernel closes a connection if the server accepts no request data for this long.
-#[cfg(target_os = "linux")]
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An HTTP client. It is cheap to clone, and clones share a connection pool.
 #[derive(Debug, Clone)]
@@ -214,14 +211,20 @@ impl Http {
         )))
     }
 
+    /// The TCP connection and the TLS handshake each get `connect_timeout`, so that a slow lookup uses up neither.
     fn connector<C>(transport: C, tls: ClientConfig, connect_timeout: Duration) -> Connector
     where
         C: Service<Uri, Response = TokioIo<TcpStream>, Error: Into<BoxError>, Future: Send + 'static>,
         C: Clone + Send + Sync + 'static,
     {
-        let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
-        let connector = Timeout::new(builder.wrap_connector(transport), connect_timeout);
-        BoxCloneSyncService::new(connector.map_response(RecordingStream::new))
+        // The TCP connector has tighter limits of its own. This one bounds the wait for a proxy's tunnel.
+        let transport = Timeout::new(transport, LOOKUP_TIMEOUT.saturating_add(connect_timeout));
+        let tls = Arc::new(tls);
+        BoxCloneSyncService::new(tower::service_fn(move |server: Uri| {
+            let tls = Arc::clone(&tls);
+            let tcp = transport.clone().oneshot(server.clone());
+            tcp.and_then(move |stream| handshake(stream, server, tls, connect_timeout))
+        }))
     }
 
     fn with_connector(connector: Connector) -> Self {
@@ -320,23 +323,21 @@ impl Response {
     }
 }
 
+/// Starts TLS on `stream` if `server` is an `https://` URL.
+fn handshake(
+    stream: TokioIo<TcpStream>,
+    server: Uri,
+    tls: Arc<ClientConfig>,
+    limit: Duration,
+) -> BoxFuture<'static, Result<RecordingStream, BoxError>> {
+    let mut stream = Some(stream);
+    let connected =
+        tower::service_fn(move |_: Uri| ready(stream.take().ok_or("the connection was already used")));
+    let connector = Timeout::new(HttpsConnector::from((connected, tls)), limit);
+    connector.oneshot(server).map_ok(RecordingStream::new).boxed()
+}
+
 /// Returns how long it takes to transfer `bytes` at the minimum transfer rate.
 fn max_transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN
-}
-
-fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
-    let mut connector = HttpConnector::new();
-    // This connector also opens the TCP connections for `https://` URLs.
-    connector.enforce_http(false);
-    // The connector divides this timeout among a host's addresses, so an unresponsive address leaves time for
-    // the next one.
-    connector.set_connect_timeout(Some(connect_timeout));
-    connector.set_nodelay(true);
-    connector.set_keepalive(Some(TCP_KEEPALIVE_INTERVAL));
-    connector.set_keepalive_interval(Some(TCP_KEEPALIVE_INTERVAL));
-    connector.set_keepalive_retries(Some(3));
-    #[cfg(target_os = "linux")]
-    connector.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
-    connector
 }

@@ -167,6 +167,11 @@ fn describe_unreachable(endpoint: &str, reason: &str, sent: bool, is_write: bool
         return format!("{endpoint} {message}");
     }
     let cause = root_cause(reason);
+    if reason.contains("dns error") {
+        return format!(
+            "{endpoint} cannot be reached: {cause}; check the host name and this machine's name servers"
+        );
+    }
     if !sent {
         return format!(
             "{endpoint} cannot be reached: {cause}; is a node running? Start a cluster with mangrove dev, or choose a node with --endpoint"
@@ -367,6 +372,12 @@ mod tests {
             sent: true,
         };
         assert!(error_message(gossip_port_error, false).contains("7710, not the gossip port 7711"));
+    }
+
+    #[test]
+    fn failed_lookup_does_not_suggest_starting_a_node() {
+        let reason = "client error (Connect): dns error: the lookup of its name timed out";
+        assert!(describe_unreachable("http://a", reason, false, true).ends_with("name servers"));
     }
 
     #[test]

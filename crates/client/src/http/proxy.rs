@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, Either, ready, select};
 use futures_util::{FutureExt, TryFutureExt};
 use hyper::Uri;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
@@ -16,6 +15,7 @@ use tokio::net::TcpStream;
 use tower::{BoxError, Service, ServiceExt};
 
 use super::stream::{Connector, RecordingStream};
+use super::tcp::TcpConnector;
 use crate::error::{Error, with_causes};
 
 /// How long a direct connection may take before the proxy is tried as well.
@@ -26,11 +26,11 @@ const HTTPS_PORT: u16 = 443;
 #[derive(Clone)]
 pub(super) struct ProxyConnector {
     matcher: Arc<Matcher>,
-    direct: HttpConnector,
+    direct: TcpConnector,
 }
 
 impl ProxyConnector {
-    pub fn new(matcher: Matcher, direct: HttpConnector) -> Self {
+    pub fn new(matcher: Matcher, direct: TcpConnector) -> Self {
         Self { matcher: Arc::new(matcher), direct }
     }
 
@@ -103,7 +103,7 @@ pub(super) fn connect_either(direct: Connector, proxied: Connector, server: Uri)
     })
 }
 
-pub(super) fn tunnel(proxy: &Intercept, connector: HttpConnector) -> Result<Tunnel<HttpConnector>, Error> {
+pub(super) fn tunnel(proxy: &Intercept, connector: TcpConnector) -> Result<Tunnel<TcpConnector>, Error> {
     check_proxy_scheme(proxy.uri())?;
     let tunnel = Tunnel::new(proxy.uri().clone(), connector);
     Ok(match proxy.basic_auth() {
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn proxy_applies_only_to_remote_https_servers_that_are_not_excluded() {
         let matcher = Matcher::builder().all("http://proxy.test:3128").no(".site.test").build_lossy();
-        let connector = ProxyConnector::new(matcher, HttpConnector::new());
+        let connector = ProxyConnector::new(matcher, crate::http::tcp_connector(DIRECT_HEAD_START));
         let uses_proxy = |url: &str| connector.proxy_for(&url.parse().unwrap()).is_some();
         assert!(uses_proxy("https://store.test:7710"));
         let direct = [
