@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::{Cluster, CommandOutput, FAST_REPAIR, mangrove, run};
+use crate::support::{Cluster, CommandOutput, FAST_REPAIR, mangrove, run, run_cli};
 use serde_json::Value;
 
 /// The timeout is long because a benchmark starts nodes several times.
@@ -82,6 +82,19 @@ fn load_benchmark_runs_on_temporary_nodes() {
     let phase = &parse_json_lines(&output)[0];
     assert!((90..=101).contains(&phase["requests"].as_u64().unwrap()), "{phase:#}");
     assert_eq!(phase["failed"], 0);
+}
+
+#[test]
+fn load_benchmark_fails_if_its_writes_fail() {
+    let cluster = Cluster::start(1, &[]);
+    let arguments = ["bench", "load", "--seconds=1", "--keys=10", "--clients=2", "--w=3", "--json"];
+    let output = run_cli(cluster.api(0), &arguments).expect_code(1);
+    assert!(
+        output.stderr.contains("put requests failed") && output.stderr.contains("members"),
+        "{}",
+        output.stderr
+    );
+    assert_eq!(parse_json_lines(&output)[0]["operations"]["put"]["requests"], 0);
 }
 
 #[test]

@@ -21,42 +21,85 @@ use clap::{Args, Subcommand};
 use client::Client;
 use futures_util::future::LocalBoxFuture;
 
+pub use self::connection::Credentials;
 use super::error::CliError;
 use super::signals::StopSignals;
 
 /// Benchmark request throughput, the costs of repair and history, and a fleet of followers
 #[derive(Debug, Args)]
-pub struct BenchArgs {
+pub struct BenchArgs<C: Args> {
     #[command(subcommand)]
-    command: BenchCommand,
+    command: BenchCommand<C>,
 }
 
+// `C` has the options for credentials, which the program shares among all of its commands.
 #[derive(Debug, Subcommand)]
-enum BenchCommand {
-    Repair(Box<repair::RepairArgs>),
-    Load(Box<load::LoadArgs>),
+enum BenchCommand<C: Args> {
+    Repair {
+        #[command(flatten)]
+        arguments: Box<repair::RepairArgs>,
+        #[command(flatten)]
+        credentials: C,
+    },
+    Load {
+        #[command(flatten)]
+        arguments: Box<load::LoadArgs>,
+        #[command(flatten)]
+        credentials: C,
+    },
     Fleet(Box<fleet::FleetArgs>),
     History(history::HistoryArgs),
+}
+
+/// A benchmark whose credentials have been read. It is not generic, so that this crate compiles its code.
+pub struct Benchmark(BenchmarkKind);
+
+enum BenchmarkKind {
+    Repair(Box<repair::RepairArgs>, Credentials),
+    Load(Box<load::LoadArgs>, Credentials),
+    Fleet(Box<fleet::FleetArgs>),
+    History(history::HistoryArgs),
+}
+
+impl<C: Args> BenchArgs<C> {
+    /// Calls `read` if the benchmark can use an existing cluster.
+    ///
+    /// # Errors
+    /// Returns the error of `read`.
+    pub fn into_benchmark(self, read: fn(C) -> Result<Credentials, CliError>) -> Result<Benchmark, CliError> {
+        Ok(Benchmark(match self.command {
+            BenchCommand::Repair { arguments, credentials } => {
+                BenchmarkKind::Repair(arguments, read(credentials)?)
+            }
+            BenchCommand::Load { arguments, credentials } => {
+                BenchmarkKind::Load(arguments, read(credentials)?)
+            }
+            BenchCommand::Fleet(arguments) => BenchmarkKind::Fleet(arguments),
+            BenchCommand::History(arguments) => BenchmarkKind::History(arguments),
+        }))
+    }
 }
 
 /// Runs the selected benchmark. A stop signal aborts it and kills any nodes that it started.
 ///
 /// The future is boxed so that this crate compiles it, and not the caller's.
 #[inline(never)]
-pub fn run(arguments: BenchArgs) -> LocalBoxFuture<'static, Result<(), CliError>> {
-    Box::pin(run_benchmark(arguments))
+pub fn run(benchmark: Benchmark) -> LocalBoxFuture<'static, Result<(), CliError>> {
+    Box::pin(run_benchmark(benchmark.0))
 }
 
-async fn run_benchmark(arguments: BenchArgs) -> Result<(), CliError> {
+async fn run_benchmark(benchmark: BenchmarkKind) -> Result<(), CliError> {
     // Install the handlers before starting any child, so that an early signal cannot leave nodes running.
     let mut signals = StopSignals::listen()
         .map_err(|error| CliError::Failed(format!("cannot install signal handlers: {error}")))?;
     let stop_signal = async move { signals.next().await };
-    match arguments.command {
-        BenchCommand::Repair(arguments) => repair::run(*arguments, stop_signal).await,
-        BenchCommand::Load(arguments) => load::run(*arguments, stop_signal).await,
-        BenchCommand::History(arguments) => history::run(&arguments, stop_signal).await,
-        BenchCommand::Fleet(arguments) => fleet::run(&arguments, stop_signal).await,
+    match benchmark {
+        BenchmarkKind::Repair(arguments, credentials) => {
+            repair::run(*arguments, &credentials, stop_signal).await
+        }
+        BenchmarkKind::Load(arguments, credentials) => load::run(*arguments, &credentials, stop_signal).await,
+        BenchmarkKind::History(arguments) => history::run(&arguments, stop_signal).await,
+        BenchmarkKind::Fleet(arguments) => fleet::run(&arguments, stop_signal).await,
     }
 }
 

@@ -16,7 +16,8 @@ use crate::connection_limit::{ConnectionLimit, DEFAULT_CONNECTIONS_MAX};
 use crate::connections::{Connections, DEFAULT_CONNECT_TIMEOUT};
 use crate::endpoint::{self, Endpoint};
 use crate::environment::Environment;
-use crate::error::Error;
+use crate::error::{Error, with_causes};
+use crate::http::RawConnection;
 use crate::reload::Reloader;
 
 /// The default time to wait for a response before a read is also sent to the next endpoint.
@@ -156,6 +157,22 @@ impl Client {
     pub fn with_certificate(self, certificate: &ClientCertificate) -> Self {
         let client = self.current().into_owned();
         Self { connections: client.connections.with_certificate(certificate), reloader: None, ..client }
+    }
+
+    /// Opens a connection to the first endpoint, for a caller that writes its own requests, such as a benchmark. The
+    /// caller must send the access token itself.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unreachable`] if the connection cannot be established.
+    pub async fn open_raw_connection(&self) -> Result<RawConnection, Error> {
+        let client = self.current();
+        let endpoint = client.connections.endpoints.first().ok_or(Error::NoEndpoint)?;
+        let connecting = client.connections.http.connect(endpoint.join("/")?);
+        connecting.await.map_err(|error| Error::Unreachable {
+            endpoint: endpoint.as_str().to_owned(),
+            reason: with_causes(&*error),
+            sent: false,
+        })
     }
 
     /// Returns whether every endpoint uses HTTPS.

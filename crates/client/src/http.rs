@@ -59,6 +59,20 @@ pub struct Http {
     connector: Connector,
 }
 
+/// A byte stream, with or without TLS.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> ByteStream for T {}
+
+impl std::fmt::Debug for dyn ByteStream {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("ByteStream")
+    }
+}
+
+/// A connection on which the caller writes its own requests.
+pub type RawConnection = Box<dyn ByteStream>;
+
 /// A response whose body has not been read yet.
 #[derive(Debug)]
 pub struct Response {
@@ -260,6 +274,11 @@ impl Http {
         let response_timeout = idle_timeout + max_transfer_time(request.body().len());
         self.execute(request, response_timeout, BodyTimeout::Idle { idle_timeout, remaining: idle_timeout })
             .await
+    }
+
+    /// Opens a connection outside the pool.
+    pub(crate) fn connect(&self, server: Uri) -> BoxFuture<'static, Result<RawConnection, BoxError>> {
+        self.connector.clone().oneshot(server).map_ok(|stream| Box::new(TokioIo::new(stream)) as _).boxed()
     }
 
     /// Starts a request. Inlining would compile hyper's client again in each crate that sends requests.

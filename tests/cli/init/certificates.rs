@@ -310,3 +310,20 @@ fn name_of_a_load_balancer_joins_each_members_own() {
         assert!(transport::certificate::is_valid_for_host(&certificate, name), "{name}");
     }
 }
+
+#[test]
+fn benchmark_uses_an_access_file_and_https() {
+    let mut member = Member::prepare();
+    member.start("first.crt");
+    let endpoint = format!("--endpoint=https://{}", member.0.nodes[0].http);
+    let as_admin = [endpoint.as_str(), "--token-file=cluster/secret", "--ca=first.crt"];
+    let new_token = ["token", "new", "load", "--read=bench/", "--write=bench/", "--access-file=load.access"];
+    run_in(member.dir(), &[&new_token[..], &as_admin].concat()).expect_code(0);
+    let load = |flags: &[&str]| {
+        run_in(member.dir(), &[&["bench", "load", "--seconds=1", "--keys=20", "--clients=2"], flags].concat())
+    };
+    load(&["--token-file=load.access"]).expect_code(0);
+    let keys = run_in(member.dir(), &[&["list", "bench/"][..], &as_admin].concat()).expect_code(0);
+    assert_eq!(keys.stdout_text().lines().count(), 20);
+    assert_fails(load(&[&endpoint, "--ca=first.crt"]), 1, "token");
+}

@@ -1,12 +1,15 @@
 //! A minimal HTTP/1.1 client with one keep-alive connection. It does as little work as possible, so that
 //! benchmarks measure the node instead of the client.
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, ClientOptions};
+use client::http::RawConnection;
+use client::{Client, ClientCertificate, ClientOptions};
 use command::explain::explain_client_setup;
+use hyper::Uri;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -24,71 +27,113 @@ const HEADERS_MAX: usize = 48;
 /// The minimum free space in the read buffer before each read.
 const READ_SPACE_BYTES_MIN: usize = 16 * 1024;
 
+/// The settings with which a benchmark reaches an existing cluster.
+#[derive(Default)]
+pub struct Credentials {
+    /// The access token.
+    pub token: Option<String>,
+    /// The PEM-encoded CA certificates, or `None` to trust those of the system.
+    pub authorities: Option<Vec<u8>>,
+    /// The client certificate.
+    pub certificate: Option<ClientCertificate>,
+    /// The endpoints in the access file, if there is one.
+    pub endpoints: Vec<String>,
+}
+
 /// A node's HTTP endpoint.
-#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Host {
     /// The URL as the user entered it.
     pub(crate) url: String,
-    authority: String,
+    /// The headers of every request, without the last line end. They include the access token.
+    headers: String,
     /// The prefix of every request path, without a trailing slash.
     base_path: String,
-    address: SocketAddr,
+    route: Route,
+}
+
+enum Route {
+    /// A node that the benchmark has started, which has neither tokens nor HTTPS.
+    Local(SocketAddr),
+    /// A node of an existing cluster. Its client opens the connections.
+    Existing(Box<Client>),
+}
+
+impl fmt::Debug for Host {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Host").field("url", &self.url).finish_non_exhaustive()
+    }
 }
 
 impl Host {
     pub(crate) fn from_address(address: SocketAddr) -> Self {
         Self {
             url: format!("http://{address}"),
-            authority: address.to_string(),
+            headers: format!("host: {address}"),
             base_path: String::new(),
-            address,
+            route: Route::Local(address),
         }
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.address
+    /// Accepts the same URLs as the other commands.
+    pub(crate) fn from_url(url: &str, credentials: &Credentials) -> Result<Self, CliError> {
+        let Credentials { token, authorities, certificate, .. } = credentials;
+        let options =
+            ClientOptions { token: token.clone(), authorities: authorities.clone(), ..control_options() };
+        // This also checks that the token is valid in a header.
+        let mut client = Client::with([url], options).map_err(explain_client_setup)?;
+        if let Some(certificate) = certificate {
+            client = client.with_certificate(certificate);
+        }
+        let scheme = if url.contains("://") { "" } else { "http://" };
+        let uri =
+            Uri::try_from(format!("{scheme}{url}")).map_err(|error| CliError::Refused(error.to_string()))?;
+        let authority = uri.authority().map(ToString::to_string).unwrap_or_default();
+        let authorization = token.as_ref().map(|token| format!("\r\nauthorization: Bearer {token}"));
+        Ok(Self {
+            url: url.to_owned(),
+            headers: format!("host: {authority}{}", authorization.unwrap_or_default()),
+            base_path: uri.path().trim_end_matches('/').to_owned(),
+            route: Route::Existing(Box::new(client)),
+        })
+    }
+
+    /// Returns the address of a node that the benchmark has started.
+    pub(crate) fn address(&self) -> Result<SocketAddr, CliError> {
+        match self.route {
+            Route::Local(address) => Ok(address),
+            Route::Existing(_) => Err(CliError::Failed(format!("{} is not a local node", self.url))),
+        }
     }
 
     /// Returns a regular `Client` for requests that the benchmark does not measure, such as status polls.
     pub(crate) fn control_client(&self) -> Result<Client, CliError> {
-        let options = ClientOptions {
-            connect_time_max: REQUEST_TIMEOUT,
-            request_time_max: REQUEST_TIMEOUT,
-            retry_time_max: Duration::ZERO,
-            ..ClientOptions::default()
-        };
-        Client::with([&self.url], options).map_err(explain_client_setup)
+        match &self.route {
+            Route::Local(_) => Client::with([&self.url], control_options()).map_err(explain_client_setup),
+            Route::Existing(client) => Ok(Client::clone(client)),
+        }
     }
 
-    /// Parses `host:port` or `http://host:port`, and resolves the host name once.
-    pub(crate) async fn resolve(url: &str) -> Result<Self, CliError> {
-        let (authority, base_path) = split_url(url).ok_or_else(|| {
-            CliError::Refused(format!("{url:?} is not a node address such as http://127.0.0.1:7710"))
-        })?;
-        let lookup = tokio::net::lookup_host(&authority).await;
-        let address = lookup.ok().and_then(|mut addresses| addresses.next());
-        let address =
-            address.ok_or_else(|| CliError::Failed(format!("cannot resolve {url}: check the host name")))?;
-        Ok(Self { url: url.to_owned(), authority, base_path, address })
+    async fn connect(&self) -> Result<RawConnection, RequestError> {
+        match &self.route {
+            Route::Local(address) => {
+                let stream = TcpStream::connect(address).await.map_err(|_| RequestError::ConnectFailed)?;
+                let _ = stream.set_nodelay(true);
+                Ok(Box::new(stream))
+            }
+            Route::Existing(client) => {
+                client.open_raw_connection().await.map_err(|_| RequestError::ConnectFailed)
+            }
+        }
     }
 }
 
-/// Splits a URL into `host:port` and the base path.
-fn split_url(url: &str) -> Option<(String, String)> {
-    let rest = match url.split_once("://") {
-        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
-        Some(_) => return None,
-        None => url,
-    };
-    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte);
-    if rest.is_empty() || !rest.bytes().all(is_allowed) {
-        return None;
+fn control_options() -> ClientOptions {
+    ClientOptions {
+        connect_time_max: REQUEST_TIMEOUT,
+        request_time_max: REQUEST_TIMEOUT,
+        retry_time_max: Duration::ZERO,
+        ..ClientOptions::default()
     }
-    let (authority, base_path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let authority = if has_port { authority.to_owned() } else { format!("{authority}:80") };
-    let has_host = authority.rsplit_once(':').is_some_and(|(host, _)| !host.is_empty());
-    has_host.then(|| (authority, base_path.trim_end_matches('/').to_owned()))
 }
 
 /// The reason why a request got no valid response.
@@ -136,7 +181,7 @@ pub struct Response<'a> {
 #[derive(Debug)]
 pub struct Connection {
     host: Arc<Host>,
-    stream: Option<TcpStream>,
+    stream: Option<RawConnection>,
     write_buffer: Vec<u8>,
     read_buffer: Vec<u8>,
 }
@@ -189,7 +234,7 @@ impl Connection {
 
     fn encode_request(&mut self, method: &str, target: &str, body: &[u8]) {
         self.write_buffer.clear();
-        for part in [method, " ", &self.host.base_path, target, " HTTP/1.1\r\nhost: ", &self.host.authority] {
+        for part in [method, " ", &self.host.base_path, target, " HTTP/1.1\r\n", &self.host.headers] {
             self.write_buffer.extend_from_slice(part.as_bytes());
         }
         if method != "GET" {
@@ -205,15 +250,10 @@ impl Connection {
     async fn round_trip(&mut self) -> Result<ResponseHead, RequestError> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
-            None => {
-                let stream =
-                    TcpStream::connect(self.host.address).await.map_err(|_| RequestError::ConnectFailed)?;
-                let _ = stream.set_nodelay(true);
-                stream
-            }
+            None => self.host.connect().await?,
         };
         self.read_buffer.clear();
-        stream.write_all(&self.write_buffer).await.map_err(|_| RequestError::Closed)?;
+        send(&mut stream, &self.write_buffer).await?;
         let head = loop {
             read_more(&mut stream, &mut self.read_buffer).await?;
             if let Some(head) = parse_head(&self.read_buffer)? {
@@ -228,7 +268,12 @@ impl Connection {
     }
 }
 
-async fn read_more(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<(), RequestError> {
+async fn send(stream: &mut RawConnection, request: &[u8]) -> Result<(), RequestError> {
+    stream.write_all(request).await.map_err(|_| RequestError::Closed)?;
+    stream.flush().await.map_err(|_| RequestError::Closed)
+}
+
+async fn read_more(stream: &mut RawConnection, buffer: &mut Vec<u8>) -> Result<(), RequestError> {
     if buffer.len() > RESPONSE_BYTES_MAX {
         return Err(RequestError::InvalidResponse);
     }
@@ -286,13 +331,13 @@ pub(crate) struct ListingStats {
 impl Host {
     /// Requests `target` as NDJSON and reads the response to its end.
     pub(crate) async fn read_listing(&self, target: &str) -> Result<ListingStats, RequestError> {
-        let mut stream = TcpStream::connect(self.address).await.map_err(|_| RequestError::ConnectFailed)?;
+        let mut stream = self.connect().await?;
         let request = format!(
-            "GET {}{target} HTTP/1.1\r\nhost: {}\r\naccept: application/x-ndjson\r\n\r\n",
-            self.base_path, self.authority
+            "GET {}{target} HTTP/1.1\r\n{}\r\naccept: application/x-ndjson\r\n\r\n",
+            self.base_path, self.headers
         );
         let started_at = Instant::now();
-        stream.write_all(request.as_bytes()).await.map_err(|_| RequestError::Closed)?;
+        send(&mut stream, request.as_bytes()).await?;
         let (mut buffer, mut tail, mut total_bytes) = (vec![0; LISTING_BUFFER_BYTES], Vec::new(), 0);
         loop {
             let result = timeout(REQUEST_TIMEOUT, stream.read(&mut buffer))
@@ -327,16 +372,17 @@ mod tests {
 
     #[test]
     fn parses_urls_with_and_without_scheme() {
-        let split = |url: &str| split_url(url);
-        let expected = |authority: &str, base_path: &str| Some((authority.to_owned(), base_path.to_owned()));
-        assert_eq!(split("http://n1:7710/"), expected("n1:7710", ""));
-        assert_eq!(split("127.0.0.1:1"), expected("127.0.0.1:1", ""));
-        assert_eq!(split("HTTP://n1"), expected("n1:80", ""));
-        assert_eq!(split("http://n1:7710/below/it"), expected("n1:7710", "/below/it"));
+        let credentials = Credentials::default();
+        let parse = |url| Host::from_url(url, &credentials).ok().map(|host| (host.headers, host.base_path));
+        let expected = |headers: &str, base_path: &str| Some((headers.to_owned(), base_path.to_owned()));
+        assert_eq!(parse("http://n1:7710/"), expected("host: n1:7710", ""));
+        assert_eq!(parse("127.0.0.1:1"), expected("host: 127.0.0.1:1", ""));
+        assert_eq!(parse("HTTP://n1"), expected("host: n1", ""));
+        assert_eq!(parse("http://n1:7710/below/it"), expected("host: n1:7710", "/below/it"));
         for invalid_url in
-            ["", "https://n1", "http://", "http://:80", "http://a b", "http://u@n1", "http://n1?x"]
+            ["", "ftp://n1", "http://", "http://:80", "http://a b", "http://u@n1", "http://n1?x"]
         {
-            assert_eq!(split(invalid_url), None, "{invalid_url}");
+            assert_eq!(parse(invalid_url), None, "{invalid_url}");
         }
     }
 

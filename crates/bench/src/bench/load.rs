@@ -14,9 +14,9 @@ pub(crate) use self::args::{Durability, LoadArgs, VALUE_BYTES_MAX};
 use self::args::{Scenario, validate, value_bytes};
 use self::report::MeasurementReport;
 use self::with_repair::{WITH_REPAIR_NODE_COUNT, run_with_repair};
-use super::connection::Host;
+use super::connection::{Credentials, Host};
 use super::fill::KeyWriter;
-use super::measure::measure;
+use super::measure::{Measurement, measure};
 use super::nodes::BenchCluster;
 use super::scenario::report::Reporter;
 use super::scenario::{bulk, cluster, gc, ranges, watch};
@@ -24,11 +24,18 @@ use super::{run_until_interrupted, scenario, work_dir};
 use crate::error::CliError;
 use crate::output;
 
-/// Runs the benchmark against the `--endpoint` nodes, or against temporary local nodes if there are none.
-pub(crate) async fn run(arguments: LoadArgs, stop_signal: impl Future<Output = ()>) -> Result<(), CliError> {
+/// Runs the benchmark against the nodes of `--endpoint` or of the access file, or else against temporary local nodes.
+pub(crate) async fn run(
+    mut arguments: LoadArgs,
+    credentials: &Credentials,
+    stop_signal: impl Future<Output = ()>,
+) -> Result<(), CliError> {
+    if arguments.endpoints.is_empty() {
+        arguments.endpoints.clone_from(&credentials.endpoints);
+    }
     validate(&arguments)?;
     if !arguments.endpoints.is_empty() {
-        return run_until_interrupted(stop_signal, run_on_endpoints(&arguments)).await;
+        return run_until_interrupted(stop_signal, run_on_endpoints(&arguments, credentials)).await;
     }
     let node_count = match arguments.scenario {
         Scenario::Requests if arguments.with_repair => WITH_REPAIR_NODE_COUNT,
@@ -79,6 +86,12 @@ impl LoadArgs {
         KeyWriter::new(hosts, self.dataset(), self.clients.into()).preload(self.keys).await
     }
 
+    /// Prints a measurement, and fails if too many of its requests have failed.
+    fn report(&self, name: &str, measurement: &Measurement) -> Result<(), CliError> {
+        self.print_report(&MeasurementReport::new(name, measurement))?;
+        measurement.stats.check_failures()
+    }
+
     fn print_report(&self, report: &MeasurementReport) -> Result<(), CliError> {
         if self.json {
             output::print(output::json_line(&report)?)
@@ -89,10 +102,13 @@ impl LoadArgs {
 }
 
 /// Runs the load against an existing cluster.
-async fn run_on_endpoints(arguments: &LoadArgs) -> Result<(), CliError> {
+async fn run_on_endpoints(arguments: &LoadArgs, credentials: &Credentials) -> Result<(), CliError> {
     let mut hosts = Vec::new();
     for url in arguments.endpoints.iter().map(|url| url.trim()).filter(|url| !url.is_empty()) {
-        hosts.push(Arc::new(Host::resolve(url).await?));
+        let host = Host::from_url(url, credentials)?;
+        // Unlike the load generator, this client explains why it cannot reach a node.
+        host.control_client()?.ready().await?;
+        hosts.push(Arc::new(host));
     }
     if hosts.is_empty() {
         return Err(CliError::Refused(
@@ -101,7 +117,7 @@ async fn run_on_endpoints(arguments: &LoadArgs) -> Result<(), CliError> {
     }
     arguments.preload_keys(&hosts).await?;
     let measurement = measure(arguments.load_spec(hosts, arguments.rate)).await?;
-    arguments.print_report(&MeasurementReport::new("load", &measurement))
+    arguments.report("load", &measurement)
 }
 
 /// Starts local nodes and runs the load against them.
@@ -121,5 +137,5 @@ async fn run_on_local_cluster(nodes: &mut BenchCluster, arguments: &LoadArgs) ->
     }
     arguments.preload_keys(&hosts).await?;
     let measurement = measure(arguments.load_spec(hosts, arguments.rate)).await?;
-    arguments.print_report(&MeasurementReport::new("load", &measurement))
+    arguments.report("load", &measurement)
 }

@@ -21,6 +21,7 @@ use tokio::time::sleep;
 
 use super::connection::{Connection, Host, RequestError};
 use super::dataset::{Dataset, SplitMix64, mix64};
+use super::fill::describe_rejection;
 use crate::error::CliError;
 
 /// The parameters of one load measurement.
@@ -201,7 +202,12 @@ async fn run_client(
         let outcome = match connection.request(operation.method(), &request_target, &value).await {
             Ok(response) if response.status < 300 => RequestOutcome::Succeeded,
             Ok(response) if response.status == 404 && allow_not_found => RequestOutcome::Succeeded,
-            Ok(response) => RequestOutcome::Rejected(response.status),
+            Ok(response) => {
+                stats
+                    .borrow_mut()
+                    .record_reason(operation, || describe_rejection(response.status, response.body));
+                RequestOutcome::Rejected(response.status)
+            }
             Err(request_error) => RequestOutcome::Failed(request_error),
         };
         stats.borrow_mut().record(operation, outcome, due_at.elapsed());
@@ -423,13 +429,15 @@ pub(crate) struct OperationStats {
     pub(crate) latencies: Histogram<u64>,
     /// Error counts, keyed by HTTP status code or `RequestError` label.
     pub(crate) errors: BTreeMap<String, u64>,
+    /// The reason that a node gave for one of the rejected requests.
+    reason: Option<String>,
 }
 
 impl OperationStats {
     fn new() -> Option<Self> {
         // The histogram has a precision of three significant digits.
         let latencies = Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, 3).ok()?;
-        Some(Self { latencies, errors: BTreeMap::new() })
+        Some(Self { latencies, errors: BTreeMap::new(), reason: None })
     }
 }
 
@@ -456,6 +464,29 @@ impl RequestStats {
         *operation_stats.errors.entry(error).or_default() += 1;
     }
 
+    fn record_reason(&mut self, operation: Operation, describe: impl FnOnce() -> String) {
+        if let Some(stats) = self.operation_mut(operation) {
+            stats.reason.get_or_insert_with(describe);
+        }
+    }
+
+    /// Fails if more than 1% of the requests of any operation have failed. A few may fail in a healthy cluster, such as
+    /// reads of keys that are still being replicated.
+    pub(crate) fn check_failures(&self) -> Result<(), CliError> {
+        for (operation, stats) in self.operations() {
+            let failed: u64 = stats.errors.values().sum();
+            let total = failed + stats.latencies.len();
+            if failed * 100 > total {
+                let reason = stats.reason.as_deref().unwrap_or("the node sent no valid response");
+                let name = operation.as_str();
+                return Err(CliError::Failed(format!(
+                    "{failed} of {total} {name} requests failed: {reason}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     fn operation_mut(&mut self, operation: Operation) -> Option<&mut OperationStats> {
         match self.by_operation.entry(operation) {
             Entry::Occupied(occupied) => Some(occupied.into_mut()),
@@ -470,6 +501,7 @@ impl RequestStats {
             let Some(target) = self.operation_mut(operation) else { continue };
             // This cannot fail, because both histograms have the same bounds.
             let _ = target.latencies.add(&source.latencies);
+            target.reason = target.reason.take().or(source.reason);
             for (error, count) in source.errors {
                 *target.errors.entry(error).or_default() += count;
             }

@@ -27,7 +27,7 @@ use self::local::run_on_local_cluster;
 use self::report::{emit_row, format_table};
 use self::results::CaseResult;
 use super::nodes::BenchCluster;
-use super::{run_until_interrupted, work_dir};
+use super::{Credentials, run_until_interrupted, work_dir};
 use crate::error::CliError;
 use crate::output::{self, Screen};
 
@@ -36,6 +36,7 @@ type RowSink<'a> = &'a mut dyn FnMut(CaseResult) -> Result<(), CliError>;
 
 pub(crate) async fn run(
     arguments: RepairArgs,
+    credentials: &Credentials,
     stop_signal: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
     let plan = build_plan(&arguments)?;
@@ -60,8 +61,8 @@ pub(crate) async fn run(
         result
     } else {
         let mut emit = |row: CaseResult| emit_row(&arguments, &mut rows, row);
-        run_until_interrupted(stop_signal, run_on_external_cluster(&arguments.cluster_urls, &plan, &mut emit))
-            .await
+        let work = run_on_external_cluster(&arguments.cluster_urls, credentials, &plan, &mut emit);
+        run_until_interrupted(stop_signal, work).await
     };
     // Print the completed cases even if a later case failed.
     if !arguments.json && !arguments.csv && !rows.is_empty() {

@@ -4,6 +4,7 @@
 
 mod accept_loss;
 mod batch;
+mod bench;
 mod bundle;
 mod convert;
 mod delete;
@@ -42,7 +43,7 @@ mod usage;
 mod verify;
 mod watch;
 
-use ::bench::{bench, simulate};
+use ::bench::simulate;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use command::error::{CliError, EXIT_CODES};
 use settings::values::with_path_expansion;

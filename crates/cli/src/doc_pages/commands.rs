@@ -116,9 +116,11 @@ fn append_command(text: &mut String, command: &Command, level: usize, shared: &S
     let name = command.get_bin_name().unwrap_or(command.get_name());
     let usage = command.clone().render_usage().to_string();
     let about = command.get_long_about().or(command.get_about()).cloned().unwrap_or_default();
+    let has_endpoint_options =
+        shared.endpoint_options.get_arguments().all(|option| has_option(command, option));
     let adjust_option = |option: Arg| {
         let hidden = option.get_id() == "help"
-            || has_option(&shared.endpoint_options, &option)
+            || (has_endpoint_options && has_option(&shared.endpoint_options, &option))
             || has_option(&shared.settings, &option);
         if hidden { option.hide(true) } else { with_full_help(option) }
     };
@@ -126,7 +128,7 @@ fn append_command(text: &mut String, command: &Command, level: usize, shared: &S
         command.clone().about(about).override_usage(usage.trim_start_matches("Usage: ").to_owned());
     let help = documented_command.mut_args(adjust_option).term_width(HELP_WIDTH).render_help().to_string();
     text.push_str(&format!("\n{} {name}\n\n```text\n{}\n```\n", "#".repeat(level), trim_line_ends(&help)));
-    if command.get_arguments().any(|option| has_option(&shared.endpoint_options, option)) {
+    if has_endpoint_options {
         text.push_str("\nIt also has the [connection options](#connection-options).\n");
     }
     if command.get_arguments().any(|option| has_option(&shared.settings, option)) {

@@ -107,7 +107,7 @@ impl Fleet {
 
     pub(super) fn url(&self, index: usize) -> Result<String, CliError> {
         let scheme = if self.certificate.is_some() { "https" } else { "http" };
-        Ok(format!("{scheme}://{}", self.nodes.host(index)?.address()))
+        Ok(format!("{scheme}://{}", self.nodes.host(index)?.address()?))
     }
 
     pub(super) fn client(&self, index: usize) -> Result<Client, CliError> {
@@ -135,7 +135,7 @@ impl Fleet {
 
     /// Starts the only follower, which reaches the first member through a proxy, and waits until it is identical.
     pub(super) async fn start_follower_behind_proxy(&mut self) -> Result<Proxy, CliError> {
-        let proxy = Proxy::start(self.nodes.host(0)?.address()).await;
+        let proxy = Proxy::start(self.nodes.host(0)?.address()?).await;
         let proxy = proxy.map_err(|error| CliError::Failed(format!("cannot start a proxy: {error}")))?;
         let options = FollowerOptions { seeds: vec![proxy.url.clone()], ..FollowerOptions::default() };
         self.nodes.start_follower(self.followers.start, &options, &[])?;

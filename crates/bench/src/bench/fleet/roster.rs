@@ -33,7 +33,7 @@ pub(super) async fn measure(
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
     fleet.start_members().await?;
-    let url = format!("http://{}", fleet.nodes.host(0)?.address());
+    let url = format!("http://{}", fleet.nodes.host(0)?.address()?);
     tokio::select! {
         biased;
         result = measure_members(fleet, arguments, emit) => result,

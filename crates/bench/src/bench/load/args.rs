@@ -17,9 +17,10 @@ pub(crate) const VALUE_BYTES_MAX: u64 = 1 << 20;
 
 /// Measure request throughput and latency, optionally during a repair
 ///
-/// Without --endpoint, the benchmark starts local nodes (`mangrove serve`, with data on disk, over loopback)
+/// Without --endpoint or an access file, the benchmark starts local nodes (`mangrove serve`, with data on disk, over loopback)
 /// in a temporary directory and removes them at the end. Keys are written before the measurement starts. On
-/// an existing cluster the keys have the prefix bench/ and are not deleted afterwards.
+/// an existing cluster the keys have the prefix bench/ and are not deleted afterwards. The exit code is 1
+/// if more than 1% of the requests of any operation fail.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LoadArgs {
     /// Scenario to run. Only the "requests" scenario works with --endpoint
@@ -173,8 +174,8 @@ pub(super) fn validate(arguments: &LoadArgs) -> Result<(), CliError> {
         ] {
             if is_set {
                 return reject(format!(
-                    "{flag} stops and starts nodes, so it requires local nodes: omit --endpoint and unset \
-                     MANGROVE_ENDPOINTS"
+                    "{flag} stops and starts nodes, so it requires local nodes: omit --endpoint and any access \
+                     file, and unset MANGROVE_ENDPOINTS"
                 ));
             }
         }

@@ -41,12 +41,12 @@ pub(super) async fn run_with_repair(nodes: &mut BenchCluster, arguments: &LoadAr
         Some(rate) => rate,
         None => {
             let full_speed = measure(arguments.load_spec(hosts.clone(), None)).await?;
-            arguments.print_report(&MeasurementReport::new("full speed, no repair", &full_speed))?;
+            arguments.report("full speed, no repair", &full_speed)?;
             ((full_speed.requests_per_second() / 2.0) as u64).max(1)
         }
     };
     let without_repair = measure(arguments.load_spec(hosts.clone(), Some(request_rate))).await?;
-    arguments.print_report(&MeasurementReport::new("fixed rate, no repair", &without_repair))?;
+    arguments.report("fixed rate, no repair", &without_repair)?;
     for (index, governor_setting) in [(2, "on"), (3, "off")] {
         if governor_setting == "off" {
             // Node 0 was started with the governor on, so it needs a restart.
@@ -59,6 +59,7 @@ pub(super) async fn run_with_repair(nodes: &mut BenchCluster, arguments: &LoadAr
             round_to_hundredths(repair_stats.entries_per_second / baseline_repair_rate.max(1e-9));
         let name = format!("fixed rate, repair, governor {governor_setting}");
         arguments.print_report(&MeasurementReport::new(&name, &measurement).with_repair(repair_stats))?;
+        measurement.stats.check_failures()?;
         nodes.kill(index).await?;
     }
     Ok(())

@@ -14,7 +14,7 @@ use super::args::{BenchPlan, ISOLATION_TIME_MAX};
 use super::divergence::{DivergencePattern, KeySet};
 use super::results::{BenchCase, CaseResult, Sample};
 use super::session::SessionTotals;
-use crate::bench::connection::Host;
+use crate::bench::connection::{Credentials, Host};
 use crate::bench::fill::KeyWriter;
 use crate::bench::key_count_if_converged;
 use crate::error::CliError;
@@ -37,12 +37,13 @@ const BASE_ISOLATION_TIME: Duration = Duration::from_secs(8);
 /// Runs all cases on an existing cluster.
 pub(super) async fn run_on_external_cluster(
     urls: &[String],
+    credentials: &Credentials,
     plan: &BenchPlan,
     emit_row: RowSink<'_>,
 ) -> Result<(), CliError> {
     let mut hosts = Vec::new();
     for url in urls {
-        hosts.push(Arc::new(Host::resolve(url.trim()).await?));
+        hosts.push(Arc::new(Host::from_url(url.trim(), credentials)?));
     }
     // The control clients send the requests that are not part of the workload, such as status polls.
     let control_clients: Vec<Client> =

@@ -83,6 +83,7 @@ async fn measure_put_rate(
     name: &'static str,
 ) -> Result<ResultRow, CliError> {
     let measurement = measure(config.put_load(host)).await?;
+    measurement.stats.check_failures()?;
     let failed_count = measurement.stats.error_count();
     let p99 = measurement.stats.operations().map(|(_, stats)| stats.latencies.value_at_quantile(0.99)).max();
     let note = format!(

@@ -39,7 +39,7 @@ impl WatcherPool {
         let (stop_sender, stop_receiver) = oneshot::channel::<()>();
         let pool_counters = Arc::new(WatchCounters::default());
         let (watch_count, thread_counters, address) =
-            (prefixes.len() as u64, Arc::clone(&pool_counters), host.address());
+            (prefixes.len() as u64, Arc::clone(&pool_counters), host.address()?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| CliError::Failed(error.to_string()))?;
         std::thread::spawn(move || {
