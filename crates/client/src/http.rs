@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, ready};
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Frame, Incoming};
@@ -35,7 +35,7 @@ use self::proxy::{ProxyConnector, connect_either, tunnel};
 use self::proxy_variables::matcher_from_env;
 pub(crate) use self::stream::ConnectionHistory;
 use self::stream::{Connector, RecordingStream};
-use self::tcp::{LOOKUP_TIMEOUT, tcp_connector};
+use self::tcp::{connected, tcp_connector};
 use crate::certificate::{ClientCertificate, describe_certificate_refusal, present};
 use crate::endpoint;
 pub use crate::endpoint::base_url;
@@ -231,12 +231,10 @@ impl Http {
         C: Service<Uri, Response = TokioIo<TcpStream>, Error: Into<BoxError>, Future: Send + 'static>,
         C: Clone + Send + Sync + 'static,
     {
-        // The TCP connector has tighter limits of its own. This one bounds the wait for a proxy's tunnel.
-        let transport = Timeout::new(transport, LOOKUP_TIMEOUT.saturating_add(connect_timeout));
         let tls = Arc::new(tls);
         BoxCloneSyncService::new(tower::service_fn(move |server: Uri| {
             let tls = Arc::clone(&tls);
-            let tcp = transport.clone().oneshot(server.clone());
+            let tcp = transport.clone().oneshot(server.clone()).map_err(Into::into);
             tcp.and_then(move |stream| handshake(stream, server, tls, connect_timeout))
         }))
     }
@@ -349,10 +347,7 @@ fn handshake(
     tls: Arc<ClientConfig>,
     limit: Duration,
 ) -> BoxFuture<'static, Result<RecordingStream, BoxError>> {
-    let mut stream = Some(stream);
-    let connected =
-        tower::service_fn(move |_: Uri| ready(stream.take().ok_or("the connection was already used")));
-    let connector = Timeout::new(HttpsConnector::from((connected, tls)), limit);
+    let connector = Timeout::new(HttpsConnector::from((connected(stream), tls)), limit);
     connector.oneshot(server).map_ok(RecordingStream::new).boxed()
 }
 

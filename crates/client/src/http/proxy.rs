@@ -12,10 +12,11 @@ use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
+use tower::timeout::Timeout;
 use tower::{BoxError, Service, ServiceExt};
 
 use super::stream::{Connector, RecordingStream};
-use super::tcp::TcpConnector;
+use super::tcp::{TcpConnector, connected};
 use crate::error::{Error, with_causes};
 
 /// How long a direct connection may take before the proxy is tried as well.
@@ -57,9 +58,10 @@ impl Service<Uri> for ProxyConnector {
         let port = server.port_u16().unwrap_or(HTTPS_PORT);
         async move {
             // Callers report only the root cause, which would otherwise seem to concern the server.
-            tunnel(&proxy, direct)?.oneshot(server).await.map_err(|error| {
+            let tunnelling = tunnel(&proxy, direct)?.call(server);
+            tunnelling.await.map_err(|error| {
                 let causes =
-                    std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+                    std::iter::successors(Some(&*error as &dyn std::error::Error), |error| error.source());
                 let cause = causes.last().map(ToString::to_string).unwrap_or_default();
                 format!("the proxy {} in HTTPS_PROXY failed: {}", proxy.uri(), explain_refusal(cause, port))
                     .into()
@@ -103,13 +105,30 @@ pub(super) fn connect_either(direct: Connector, proxied: Connector, server: Uri)
     })
 }
 
-pub(super) fn tunnel(proxy: &Intercept, connector: TcpConnector) -> Result<Tunnel<TcpConnector>, Error> {
+type Tunnelling = BoxFuture<'static, Result<TokioIo<TcpStream>, BoxError>>;
+
+/// Returns a connector that goes through `proxy`. After the TCP connection to the proxy, its response gets the same time limit.
+pub(super) fn tunnel(
+    proxy: &Intercept,
+    connector: TcpConnector,
+) -> Result<
+    impl Service<Uri, Response = TokioIo<TcpStream>, Error = BoxError, Future = Tunnelling> + Clone + use<>,
+    Error,
+> {
     check_proxy_scheme(proxy.uri())?;
-    let tunnel = Tunnel::new(proxy.uri().clone(), connector);
-    Ok(match proxy.basic_auth() {
-        Some(credentials) => tunnel.with_auth(credentials.clone()),
-        None => tunnel,
-    })
+    let (address, credentials) = (proxy.uri().clone(), proxy.basic_auth().cloned());
+    Ok(tower::service_fn(move |server: Uri| {
+        let (address, credentials, limit) = (address.clone(), credentials.clone(), connector.connect_timeout);
+        let connecting = connector.clone().oneshot(address.clone()).err_into::<BoxError>();
+        let request_tunnel = move |stream| {
+            let mut tunnel = Tunnel::new(address, connected(stream));
+            if let Some(credentials) = credentials {
+                tunnel = tunnel.with_auth(credentials);
+            }
+            Timeout::new(tunnel, limit).oneshot(server)
+        };
+        connecting.and_then(request_tunnel).boxed()
+    }))
 }
 
 /// Rejects any proxy that is not `http://`. The tunnel always uses plain HTTP, so the password of an
@@ -160,6 +179,15 @@ mod tests {
         }
         let error = connect("refused", "denied").await.err().unwrap();
         assert_eq!(error.to_string(), "refused, and the proxy in HTTPS_PROXY failed too (denied)");
+    }
+
+    #[tokio::test]
+    async fn tunnel_gives_up_on_a_silent_proxy() {
+        let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let matcher = Matcher::builder().all(format!("http://{}", proxy.local_addr().unwrap())).build_lossy();
+        let connector = ProxyConnector::new(matcher, crate::http::tcp_connector(DIRECT_HEAD_START));
+        let error = connector.oneshot("https://store.test:7710".parse().unwrap()).await.unwrap_err();
+        assert!(error.to_string().contains("HTTPS_PROXY failed"), "{error}");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Ready, ready};
 use hyper::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::{GaiAddrs, GaiResolver, Name};
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tower::Service;
 
 /// The time limit for a lookup. By default, the system's resolver waits 5 s for each of up to three name servers.
-pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The head start of each address of a host over the next one (RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(200);
@@ -28,7 +28,10 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tries the addresses of a host name in overlapping attempts.
 #[derive(Debug, Clone)]
-pub(super) struct TcpConnector(HttpConnector<Resolver>);
+pub(super) struct TcpConnector {
+    inner: HttpConnector<Resolver>,
+    pub connect_timeout: Duration,
+}
 
 impl Service<Uri> for TcpConnector {
     type Response = <HttpConnector<Resolver> as Service<Uri>>::Response;
@@ -36,15 +39,15 @@ impl Service<Uri> for TcpConnector {
     type Future = <HttpConnector<Resolver> as Service<Uri>>::Future;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.0.poll_ready(context)
+        self.inner.poll_ready(context)
     }
 
     fn call(&mut self, server: Uri) -> Self::Future {
         // Overlapping attempts start at the next tick of the timer, which an IP address need not wait for.
         let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
         let is_name = host.parse::<IpAddr>().is_err();
-        self.0.set_connection_attempt_delay(is_name.then_some(ATTEMPT_DELAY));
-        self.0.call(server)
+        self.inner.set_connection_attempt_delay(is_name.then_some(ATTEMPT_DELAY));
+        self.inner.call(server)
     }
 }
 
@@ -81,5 +84,13 @@ pub(super) fn tcp_connector(connect_timeout: Duration) -> TcpConnector {
     connector.set_keepalive_retries(Some(3));
     #[cfg(target_os = "linux")]
     connector.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
-    TcpConnector(connector)
+    TcpConnector { inner: connector, connect_timeout }
+}
+
+/// Returns a connector whose only connection is `stream`.
+pub(super) fn connected<S>(
+    stream: S,
+) -> impl Service<Uri, Response = S, Error = &'static str, Future = Ready<Result<S, &'static str>>> {
+    let mut stream = Some(stream);
+    tower::service_fn(move |_: Uri| ready(stream.take().ok_or("the connection was already used")))
 }
