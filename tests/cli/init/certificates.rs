@@ -91,6 +91,8 @@ fn relay_gets_a_certificate_that_clients_trust_but_no_secret() {
     assert_eq!(read_files(dir), before);
     issue("127.0.0.2,R1.example").expect_code(0);
     let issued = read_files(dir);
+    assert_fails(init(dir, "r1.example"), 2, "could pose as a member");
+    assert_eq!(read_files(dir), issued);
     let changed = issued.iter().filter(|(name, text)| before.get(*name) != Some(*text));
     let names = Vec::from_iter(changed.map(|(name, _)| name.as_str()));
     assert_eq!(names.len(), 6, "{names:?}");

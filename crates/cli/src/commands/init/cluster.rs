@@ -67,6 +67,13 @@ fn plan(task: Task, hosts: &[String], folder: &mut Folder<'_>) -> Result<Report,
         Credentials::read_or_create(folder, !earlier.is_empty())?
     };
     add_members(&hosts, &mut members, folder)?;
+    let member_hosts =
+        Vec::from_iter(members.iter().flat_map(|(name, member)| member.certificate_hosts(name)));
+    if let Some(relay) = relays::read_addresses(folder)?.iter().find(|relay| member_hosts.contains(relay)) {
+        return Err(format!(
+            "the relay with a certificate for {relay} could pose as a member: give the member another name of that host"
+        ));
+    }
     let catalogue = members.values().next().map(MemberFile::catalogue).unwrap_or_default();
     let seeds: Vec<String> = members.values().map(MemberFile::gossip_address).collect();
     let endpoints = members.values().map(MemberFile::endpoint).collect::<Vec<_>>().join(",");
