@@ -160,8 +160,9 @@ impl FollowerState {
     }
 
     fn is_link_silent(&self) -> bool {
-        time_since_boot()
-            > self.published.borrow().received_at + self.heartbeat_interval + HEARTBEAT_DELAY_MAX
+        // A relay's own heartbeat comes a quarter of the interval later than a member's.
+        let limit = self.heartbeat_interval + self.heartbeat_interval / 4 + HEARTBEAT_DELAY_MAX;
+        time_since_boot() > self.published.borrow().received_at + limit
     }
 
     /// Sets `lacks_member` if the link is silent, long before the link times out. Only requests call this, so that a
