@@ -70,7 +70,7 @@ pub struct StalestFollower {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct SlotsView {
-    /// The number of children that the node accepts (`followers_max`).
+    /// The node's own slots (`followers_max`). A member accepts more children while others are down.
     pub max: u64,
     /// The number of connected children.
     pub used: u64,

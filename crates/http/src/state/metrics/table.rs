@@ -274,7 +274,7 @@ table! {
             "The staleness of the stalest connected follower. Absent if there is no follower, or if that \
              follower has not synced since it started.";
         FOLLOWER_SLOTS Gauge "mangrove_follower_slots" []
-            "The number of followers that may replicate directly from this node (followers_max).";
+            "The number of followers that may replicate directly from this node (followers_max) while all members run.";
         FOLLOWER_SLOTS_USED Gauge "mangrove_follower_slots_used" []
             "Followers that replicate directly from this node.";
         FOLLOWER_BYTES_SENT Counter "mangrove_follower_sent_bytes_total" [] "Bytes sent to followers.";
