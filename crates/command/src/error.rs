@@ -82,10 +82,7 @@ pub const EXIT_INTERRUPTED: u8 = 130;
 pub const EXIT_CODES: [(u8, &str); 7] = [
     (0, "success"),
     (EXIT_FAILED, "failed, or the result is negative (key not found, condition not met, node not ready)"),
-    (
-        EXIT_REFUSED,
-        "not attempted (bad argument, setting, port or directory), or an inconclusive comparison or condition",
-    ),
+    (EXIT_REFUSED, "not attempted (bad argument, setting, port or directory), or the result is inconclusive"),
     (EXIT_PARTIAL, "partial success: files or keys were skipped; the output lists them with reasons"),
     (EXIT_LOCK_NOT_OBTAINED, "mangrove lock did not obtain the lock"),
     (EXIT_LOCK_LOST, "mangrove lock lost the lock while its command ran"),
