@@ -100,7 +100,10 @@ class Cluster:
             flags += " --http-client-ca clients-ca.crt"
         self.flags = flags
         self.commands = [self.serve_command(i, founding) for i in range(size)]
-        self.nodes = [spawn(cleanup, command, directory) for command in self.commands]
+        # Only if the founder has admitted the others can any member fail at once without stopping conditions.
+        joins = [f"--allow-drills --join {peers[0]}" if i else "--allow-drills" for i in range(size)]
+        first_commands = self.commands if size == 1 else [self.serve_command(*pair) for pair in enumerate(joins)]
+        self.nodes = [spawn(cleanup, command, directory) for command in first_commands]
         token, ca = self.environment.get("MANGROVE_TOKEN"), self.environment.get("MANGROVE_CA")
         self.clients = [mangrove.Client(url, token=token, ca=ca, cert=cert, key=key) for url in self.urls]
         wait_until(self.is_ready)

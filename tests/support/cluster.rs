@@ -63,12 +63,19 @@ impl Cluster {
         Self::new_for_faults(count, flags).found()
     }
 
-    /// The founder first starts without seeds, because that is faster. It uses its seeds when it restarts.
+    /// The founder first starts without seeds, because that is faster. The next two first have only the founder, so that
+    /// any of the three may fail at once without stopping conditions. Each uses all its seeds when it restarts.
     #[track_caller]
     fn found(mut self) -> Self {
         let seeds = std::mem::take(&mut self.nodes[0].seeds);
         self.nodes[0].start_and_wait();
         self.nodes[0].seeds = seeds;
+        let founder = self.nodes[0].gossip;
+        for node in self.nodes.iter_mut().skip(1).take(2) {
+            let seeds = std::mem::replace(&mut node.seeds, vec![founder]);
+            node.start();
+            node.seeds = seeds;
+        }
         self.start_all();
         self
     }
