@@ -74,6 +74,8 @@ def before_call(ctx, case, kwargs):
     if "count" in query:
         for name in ("limit", "reverse", "delimiter", "keys", "values"):
             query.pop(name, None)
+    if "renewals" in query:
+        query["initial"] = "true"
     if "keys" in query:
         query.pop("values", None)
     if case.path == "/v1/history" and "key" in query:
