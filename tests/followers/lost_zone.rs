@@ -28,16 +28,18 @@ fn lose_larger_zone(slots: &str, follower_count: usize) {
     }
     cluster.wait_everywhere("flag", Some("before"));
 
-    // A member cannot feed a follower whose GC bounds are higher than its own. Just after they rise, the next rise is far away.
+    // A member cannot feed a follower whose GC bounds are higher than its own. They stop rising after the last write.
     let read_bounds = |index| {
         let gc = &cluster.api(index).fetch("/v1/cluster").unwrap().json()["forgetting"];
         [gc["watermark"].clone(), gc["horizon"].clone()]
     };
-    let earlier_bounds = read_bounds(SURVIVOR);
-    wait_until("the members have new and equal GC bounds", WAIT_TIMEOUT, || {
+    let listing = cluster.api(SURVIVOR).fetch("/v1/kv").unwrap().json();
+    let written_at = listing["items"][0]["time"].as_str().unwrap();
+    wait_until("the members have equal GC bounds beyond the write", WAIT_TIMEOUT, || {
         let bounds = [SURVIVOR, 0, 1].map(read_bounds);
         let are_equal = bounds.iter().all(|other| *other == bounds[0]);
-        if are_equal && bounds[0] != earlier_bounds { Ok(()) } else { Err(format!("{bounds:?}")) }
+        let are_final = bounds[0].iter().all(|bound| bound.as_str() >= Some(written_at));
+        if are_equal && are_final { Ok(()) } else { Err(format!("{bounds:?}")) }
     });
     cluster.nodes[..SURVIVOR].iter_mut().for_each(Node::kill9);
     cluster.api(SURVIVOR).put("flag", "after");
