@@ -67,8 +67,7 @@ fn plan(task: Task, hosts: &[String], folder: &mut Folder<'_>) -> Result<Report,
         Credentials::read_or_create(folder, !earlier.is_empty())?
     };
     add_members(&hosts, &mut members, folder)?;
-    let member_hosts =
-        Vec::from_iter(members.iter().flat_map(|(name, member)| member.certificate_hosts(name)));
+    let member_hosts = certificate_hosts(&members);
     if let Some(relay) = relays::read_addresses(folder)?.iter().find(|relay| member_hosts.contains(relay)) {
         return Err(format!(
             "the relay with a certificate for {relay} could pose as a member: give the member another name of that host"
@@ -122,8 +121,7 @@ fn plan(task: Task, hosts: &[String], folder: &mut Folder<'_>) -> Result<Report,
 fn plan_relays(hosts: &[Host], folder: &mut Folder<'_>) -> Result<Report, String> {
     let members = read_members(&[], folder)?;
     require_members(&[], &members, folder)?;
-    let member_hosts = members.iter().flat_map(|(name, member)| member.certificate_hosts(name));
-    relays::check_hosts(hosts, &Vec::from_iter(member_hosts))?;
+    relays::check_hosts(hosts, &certificate_hosts(&members))?;
     let credentials = Credentials::read_or_create(folder, /* has_members */ true)?;
     let mut report = Report::default();
     for Host { address, .. } in hosts {
@@ -133,6 +131,11 @@ fn plan_relays(hosts: &[Host], folder: &mut Folder<'_>) -> Result<Report, String
         }
     }
     Ok(report)
+}
+
+/// Returns the names in the certificates of all members, which no relay may have.
+fn certificate_hosts(members: &Members) -> Vec<String> {
+    members.iter().flat_map(|(name, member)| member.certificate_hosts(name)).collect()
 }
 
 /// Checks that the folder has a cluster, and that all `hosts` are its members.
