@@ -13,7 +13,8 @@ use tokio::time::timeout;
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [key, seconds] = arguments.as_slice() else { return Err("usage: get KEY TIMEOUT_SECONDS".into()) };
-    let (key, limit) = (Key::new(key.clone())?, Duration::try_from_secs_f64(seconds.parse()?)?);
+    let key = Key::new(key.clone())?;
+    let limit = Duration::try_from_secs_f64(seconds.parse()?)?;
     let client = Client::from_env()?;
     let reason = match timeout(limit, client.get(&key)).await {
         Ok(Ok(read)) => {

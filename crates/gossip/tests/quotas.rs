@@ -31,7 +31,8 @@ impl Member {
         let store = Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
         let clock = TestClock::new(Hlc::ZERO);
         clock.tick(WALL_MS);
-        let (incarnation, limits) = (WriterId(1), WriteLimits::default());
+        let incarnation = WriterId(1);
+        let limits = WriteLimits::default();
         Self { quotas: Quotas::new(&store), store, clock, incarnation, wall_ms: WALL_MS, limits }
     }
 
@@ -198,7 +199,8 @@ fn uncounted_prefix_grows_by_at_most_a_twentieth_of_its_quota() {
 #[test]
 fn expired_value_frees_its_space_and_its_key_needs_new_space() {
     let mut member = Member::new();
-    let (value, ttl) = ("v".repeat(600), Duration::from_secs(1));
+    let value = "v".repeat(600);
+    let ttl = Duration::from_secs(1);
     member.set_quota("a/", 1_000);
     let fields = Action::SetFields(vec![("f".into(), value.clone().into()), ("g".into(), "v".into())]);
     assert!(member.transact(&key("a/hash"), vec![fields, Action::UpdateTtl(Some(ttl))]));

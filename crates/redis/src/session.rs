@@ -164,8 +164,11 @@ impl<S: Service> Session<S> {
             }
             _ => Ok(None),
         };
-        self.is_overloaded |= share.is_err();
-        Pipeline { started_at, _permit: permit.filter(|_| !self.is_overloaded), _share: share.ok().flatten() }
+        let Ok(share) = share else {
+            self.is_overloaded = true;
+            return Pipeline { started_at, _permit: None, _share: None };
+        };
+        Pipeline { started_at, _permit: permit, _share: share }
     }
 
     async fn current_access(&mut self) -> Result<Access, CommandError> {

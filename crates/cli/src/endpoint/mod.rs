@@ -95,11 +95,10 @@ impl EndpointArgs {
 
     /// Returns the endpoints of the clients that were built so far, or none if they use the local node.
     pub(crate) fn addresses(&self) -> &[String] {
-        self.credentials
-            .endpoints_from_file
-            .get()
-            .filter(|_| self.endpoint.is_empty())
-            .unwrap_or(&self.endpoint)
+        if !self.endpoint.is_empty() {
+            return &self.endpoint;
+        }
+        self.credentials.endpoints_from_file.get().map_or(&[], Vec::as_slice)
     }
 
     /// Returns whether the clients that were built so far trust a CA file instead of the system's certificates.

@@ -116,9 +116,12 @@ pub(super) fn tunnel(
     Error,
 > {
     check_proxy_scheme(proxy.uri())?;
-    let (address, credentials) = (proxy.uri().clone(), proxy.basic_auth().cloned());
+    let address = proxy.uri().clone();
+    let credentials = proxy.basic_auth().cloned();
+    let limit = connector.connect_timeout;
     Ok(tower::service_fn(move |server: Uri| {
-        let (address, credentials, limit) = (address.clone(), credentials.clone(), connector.connect_timeout);
+        let address = address.clone();
+        let credentials = credentials.clone();
         let connecting = connector.clone().oneshot(address.clone()).err_into::<BoxError>();
         let request_tunnel = move |stream| {
             let mut tunnel = Tunnel::new(address, connected(stream));

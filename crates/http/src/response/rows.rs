@@ -134,7 +134,8 @@ mod tests {
     fn to_key_view(key: Key, item: ListItem) -> Listed {
         let ListItem { size, value, etag, content_type, dot, sibling_count: siblings, expires_ms } = item;
         // The dot is the ID of the write, and contains its timestamp.
-        let (time, expires) = (rfc3339(dot.hlc.millis()), expires_ms.and_then(rfc3339));
+        let time = rfc3339(dot.hlc.millis());
+        let expires = expires_ms.and_then(rfc3339);
         Listed { key, size, etag, content_type, dot: dot.to_string(), time, siblings, expires, value }
     }
 

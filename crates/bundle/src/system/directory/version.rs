@@ -100,7 +100,7 @@ fn is_intact(root: &Path, path: &str, mode: u32, expected: Hash) -> io::Result<b
     Ok(hash(File::open(root.join(path))?)? == expected)
 }
 
-/// Writes every file anew. A hard link to an unchanged file would let a program change two versions at once.
+/// Writes a new copy of every file. Versions share no hard links, because a program that edits a linked file would change both.
 pub fn write(archive: &VerifiedArchive, root: &Path) -> io::Result<()> {
     let directories = directories(archive.paths());
     for path in &directories {
