@@ -233,6 +233,25 @@ fn listings_of_keys_read_no_other_values_while_keys_expire() {
 }
 
 #[test]
+fn listings_of_keys_read_no_values_that_have_a_ttl() {
+    for expired_count in [1, 20_000] {
+        let engine = Arc::new(MemoryEngine::new());
+        let store = open_store(engine.clone());
+        let expired = (0..expired_count).map(|i| (key(format!("expired{i}")), 50));
+        for (key, expires_ms) in expired.chain((0..300).map(|i| (key(format!("k{i}")), 51))) {
+            put_with_expiry(&store, key.as_bytes(), Some(expires_ms), 1);
+            let engine_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
+            let record = engine.get(Space::Entries, &engine_key).unwrap().unwrap();
+            engine.corrupt(Space::Entries, &engine_key, Some(record.slice(..record.len() - 1)));
+        }
+        let query = ListingQuery { now: Hlc::new(50, 0), ..ListingQuery::default() };
+        assert_eq!((list_paged(&store, &query, 700).len(), count(&store, &query)), (300, 300));
+        assert_eq!(store.stop_reason(), None);
+        assert!(store.get(&key("k0")).is_err(), "the values are not damaged");
+    }
+}
+
+#[test]
 fn repeated_count_reads_only_the_expiry_index() {
     let engine = Arc::new(MemoryEngine::new());
     let store = open_store(engine.clone());

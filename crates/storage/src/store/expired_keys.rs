@@ -87,15 +87,19 @@ impl Store {
         query: &ListingQuery,
         reserve: &mut dyn FnMut(usize) -> bool,
     ) -> Result<bool, StoreError> {
-        if !expired.keys.contains(key.as_bytes()) {
-            if !expired.is_incomplete {
-                return Ok(true);
-            }
-            let head = self.read_record_head(&record::engine_key(key.token().0, key.as_bytes()));
-            let head = head.map_err(|error| self.fail_record_read(key, error))?;
-            // A stopped store may know that this header is damaged.
-            if head.is_some_and(|head| record::has_value_without_expiry(&head)) && !self.has_found_damage() {
-                return Ok(true);
+        if !expired.is_incomplete && !expired.keys.contains(key.as_bytes()) {
+            return Ok(true);
+        }
+        let head = self.read_record_head(&record::engine_key(key.token().0, key.as_bytes()));
+        let head = head.map_err(|error| self.fail_record_read(key, error))?;
+        // A stopped store may know that this header is damaged.
+        if let Some(expiry) = head.as_deref().and_then(record::last_expiry)
+            && !self.has_found_damage()
+        {
+            let has_value = !expiry.is_expired_at(self.read_time(key, query.now));
+            // A retained entry can take the place of an expired record.
+            if has_value || !self.has_retained_entries() {
+                return Ok(has_value);
             }
         }
         Ok(self.unexpired_entry(key, query, reserve)?.is_some())

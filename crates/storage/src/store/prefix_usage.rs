@@ -5,7 +5,7 @@ use std::ops::Bound::{Excluded, Included};
 
 use model::{Entry, Expiry, Hlc, Kind, TtlAdoption, compact};
 
-use super::record::DIGEST_BYTES;
+use super::record::{DIGEST_BYTES, last_expiry};
 
 /// An expiry is rounded up by at most the remaining lifetime at the last write, divided by this number. Any number of keys
 /// therefore has only a few hundred distinct times for each doubling of their TTLs.
@@ -42,13 +42,11 @@ pub fn live_until_ms(entry: &Entry) -> u64 {
 
 /// Like [`live_until_ms`], but returns `None` if the first bytes of the record do not suffice.
 pub(super) fn live_until_ms_from_head(head: &[u8]) -> Option<u64> {
-    let encoding = head.get(DIGEST_BYTES..)?;
-    let header = compact::decode_header(encoding)?;
-    match (header.is_live(), header.has_expiry()) {
-        (false, _) => Some(0),
-        (true, false) => Some(NEVER_MS),
-        (true, true) => Some(round_up(compact::decode_sole_expiry(encoding)?, header.newest)),
+    let header = compact::decode_header(head.get(DIGEST_BYTES..)?)?;
+    if !header.is_live() {
+        return Some(0);
     }
+    Some(round_up(last_expiry(head)?, header.newest))
 }
 
 fn round_up(expiry: Expiry, written_at: Hlc) -> u64 {

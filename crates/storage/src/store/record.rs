@@ -14,7 +14,7 @@
 
 use std::ops::Bound;
 
-use model::{DigestKey, Entry, Hlc, Key, compact, stored};
+use model::{DigestKey, Entry, Expiry, Hlc, Key, compact, stored};
 
 use super::GcCursor;
 use crate::engine::RowKey;
@@ -124,10 +124,11 @@ pub(crate) fn newest_timestamp(record: &[u8]) -> Option<Hlc> {
     Some(compact::decode_header(record.get(DIGEST_BYTES..)?)?.newest)
 }
 
-/// Returns whether the header of a record shows that it has a value, and that nothing in it expires.
-pub(super) fn has_value_without_expiry(record: &[u8]) -> bool {
-    let header = record.get(DIGEST_BYTES..).and_then(compact::decode_header);
-    header.is_some_and(|header| header.is_live() && !header.has_expiry())
+/// Returns when the last value of a record expires, if its first bytes show that it has one and suffice for that time.
+pub(super) fn last_expiry(record: &[u8]) -> Option<Expiry> {
+    let encoding = record.get(DIGEST_BYTES..)?;
+    let header = compact::decode_header(encoding).filter(|header| header.is_live())?;
+    if header.has_expiry() { compact::decode_sole_expiry(encoding) } else { Some(Expiry::NEVER) }
 }
 
 /// Decodes and verifies a record. Returns its digest and entry, or a description of the damage.
