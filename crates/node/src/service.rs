@@ -177,9 +177,11 @@ impl DataService for NodeService {
         listing::list_conflicts(self.replica_for_read()?, prefixes, cursor, limit).await
     }
 
-    async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
-        self.wait_for_catalogue(&range.prefix).await;
-        listing::count(|| self.replica_for_read(), range).await
+    async fn count(&self, ranges: Vec<KeyRange>) -> Result<u64, ServiceError> {
+        for range in &ranges {
+            self.wait_for_catalogue(&range.prefix).await;
+        }
+        listing::count(|| self.replica_for_read(), ranges).await
     }
 
     async fn count_with_ttl(&self, range: KeyRange) -> Result<u64, ServiceError> {

@@ -116,7 +116,7 @@ async fn count_keys_with_ttl<S: Service>(
     let mut count = 0;
     for section in database.sections(b"") {
         // Most sections are empty, and need no pass through the expiry index.
-        if service.count(access, section.range.clone()).await? > 0 {
+        if service.count(access, vec![section.range.clone()]).await? > 0 {
             count += service.count_with_ttl(access, section.range).await?;
         }
     }

@@ -153,13 +153,13 @@ pub trait DataService {
         limit: usize,
     ) -> impl Future<Output = Result<ConflictPage, ServiceError>> + Send;
 
-    /// Counts the live, unexpired keys in a range.
+    /// Counts the live, unexpired keys in ranges that do not overlap.
     ///
     /// # Errors
     /// Same as [`Self::get`].
-    fn count(&self, range: KeyRange) -> impl Future<Output = Result<u64, ServiceError>> + Send;
+    fn count(&self, ranges: Vec<KeyRange>) -> impl Future<Output = Result<u64, ServiceError>> + Send;
 
-    /// Estimates how many of those keys have a TTL. It reads the index rows of all keys that have one.
+    /// Estimates how many keys in a range have a TTL. It reads the index rows of all keys that have one.
     ///
     /// # Errors
     /// Same as [`Self::get`].

@@ -111,7 +111,7 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
                 ListRequest { range, reverse: false, delimiter: Vec::new(), show: Show::Values, limit: 9 };
             handle.list(access, request).await.map(drop)
         }
-        "count" => handle.count(access, range).await.map(drop),
+        "count" => handle.count(access, vec![range]).await.map(drop),
         "usage" => {
             let request = service::UsageRequest { prefix: name.into(), limit: 9, ..Default::default() };
             handle.usage(access, request).await.map(drop)

@@ -79,7 +79,8 @@ async fn list_range<S: Service>(
             );
             return Err(Problem::new(ProblemKind::BadParameter, detail));
         }
-        return json_response(&ListView::Count(CountView { count: app.service.count(access, range).await? }));
+        let count = app.service.count(access, vec![range]).await?;
+        return json_response(&ListView::Count(CountView { count }));
     }
     let use_ndjson = accepts_ndjson(&parts.headers);
     let limit = parse_limit(query.take("limit"), if use_ndjson { u64::MAX } else { LIST_LIMIT_MAX as u64 })?;

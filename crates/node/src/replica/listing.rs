@@ -161,26 +161,40 @@ fn read_conflicts(
     Ok(ConflictPage { keys, next_cursor: None })
 }
 
-/// Counts the keys in a range. `replica_for_read` is called for each step, and fails if the node stops serving.
+/// Counts the keys in some ranges. `replica_for_read` is called for each step, and fails if the node stops serving.
 pub(crate) async fn count(
     replica_for_read: impl Fn() -> Result<Arc<Replica>, ServiceError>,
-    range: KeyRange,
+    ranges: Vec<KeyRange>,
 ) -> Result<u64, ServiceError> {
     let now = Hlc::end_of_millisecond(replica_for_read()?.now_for_expiry().now_ms);
-    let mut query = ListingQuery { now, ..to_listing_query(range) };
+    let mut queries =
+        Vec::from_iter(ranges.into_iter().map(|range| ListingQuery { now, ..to_listing_query(range) }));
     let mut count = 0;
-    loop {
-        let step_query = query.clone();
-        let step =
-            run_blocking(&replica_for_read()?, move |replica| replica.store.count_keys(&step_query)).await?;
-        let step = step.map_err(|error| to_service_error(&error))?;
-        count += step.count;
-        let Some(next) = step.next else { return Ok(count) };
-        query.start = Some(next);
+    while !queries.is_empty() {
+        let step = run_blocking(&replica_for_read()?, move |replica| count_step(replica, queries)).await?;
+        let (step_count, remaining) = step.map_err(|error| to_service_error(&error))?;
+        count += step_count;
+        queries = remaining;
     }
+    Ok(count)
 }
 
-/// Like [`count`], for the keys that have a TTL.
+/// Counts the first part of each range, because a change of threads costs more than a small range. Also returns the
+/// queries for the other parts.
+fn count_step(replica: &Replica, queries: Vec<ListingQuery>) -> Result<(u64, Vec<ListingQuery>), StoreError> {
+    let mut count = 0;
+    let mut remaining = Vec::new();
+    for query in queries {
+        let step = replica.store.count_keys(&query)?;
+        count += step.count;
+        if step.next.is_some() {
+            remaining.push(ListingQuery { start: step.next, ..query });
+        }
+    }
+    Ok((count, remaining))
+}
+
+/// Like [`count`], for the keys in one range that have a TTL.
 pub(crate) async fn count_with_ttl(
     replica_for_read: impl Fn() -> Result<Arc<Replica>, ServiceError>,
     range: KeyRange,

@@ -76,16 +76,12 @@ pub(crate) async fn count_keys<S: Service>(
     access: &Access,
     database: &Database,
 ) -> Result<u64, ServiceError> {
-    let mut count = 0;
-    for section in database.sections(b"") {
-        if !section.is_shared {
-            count += service.count(access, section.range).await?;
-            continue;
-        }
-        let mut pages = KeyPages::new(database, vec![section]);
-        while let Some(keys) = pages.next(service, access, LIST_PAGE_KEYS).await? {
-            count += keys.len() as u64;
-        }
+    let (shared, own): (Vec<_>, Vec<_>) =
+        database.sections(b"").into_iter().partition(|section| section.is_shared);
+    let mut count = service.count(access, own.into_iter().map(|section| section.range).collect()).await?;
+    let mut pages = KeyPages::new(database, shared);
+    while let Some(keys) = pages.next(service, access, LIST_PAGE_KEYS).await? {
+        count += keys.len() as u64;
     }
     Ok(count)
 }

@@ -236,9 +236,9 @@ impl<S: Service> ServiceHandle<S> {
         self.service.list_conflicts(prefixes, cursor, limit).await.map_err(|error| access.redact_error(error))
     }
 
-    pub async fn count(&self, access: &Access, range: KeyRange) -> Result<u64, ServiceError> {
-        access.check_prefix(Read, &range.prefix)?;
-        self.service.count(range).await.map_err(|error| access.redact_error(error))
+    pub async fn count(&self, access: &Access, ranges: Vec<KeyRange>) -> Result<u64, ServiceError> {
+        ranges.iter().try_for_each(|range| access.check_prefix(Read, &range.prefix))?;
+        self.service.count(ranges).await.map_err(|error| access.redact_error(error))
     }
 
     pub async fn count_with_ttl(&self, access: &Access, range: KeyRange) -> Result<u64, ServiceError> {
@@ -258,7 +258,7 @@ impl<S: Service> ServiceHandle<S> {
     /// Counts keys for the dry run of a range delete, which needs the same permission as the delete.
     pub async fn count_deletable(&self, access: &Access, range: KeyRange) -> Result<u64, ServiceError> {
         access.check_prefix(Write, &range.prefix)?;
-        self.service.count(range).await.map_err(|error| access.redact_error(error))
+        self.service.count(vec![range]).await.map_err(|error| access.redact_error(error))
     }
 
     pub async fn delete_range(

@@ -388,9 +388,9 @@ impl DataService for FakeService {
         Ok(page)
     }
 
-    async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
+    async fn count(&self, ranges: Vec<KeyRange>) -> Result<u64, ServiceError> {
         self.start_call().await?;
-        Ok(self.live_keys_in(&range).len() as u64)
+        Ok(ranges.iter().map(|range| self.live_keys_in(range).len() as u64).sum())
     }
 
     async fn count_with_ttl(&self, _: KeyRange) -> Result<u64, ServiceError> {
