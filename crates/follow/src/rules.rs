@@ -64,6 +64,8 @@ gossip::define_rules! {
     CollectedTombstoneIsExact(F29) = "a scoped follower's tombstone below a frame's watermark counts as equal to an absent entry",
     /// The follower would otherwise keep the keys of its old scope, and serve a partial copy of the new one.
     NewScopeFillsNewStore(F30) = "a follower whose scope has changed fills a new store",
+    /// Followers would otherwise be stranded if a majority is lost before its latest GC bounds have reached the other members.
+    MemberServesHigherBounds(F31) = "a member serves a child with higher GC bounds if its own data and clock have reached them",
 }
 
 impl Rule {

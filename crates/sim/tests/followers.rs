@@ -32,6 +32,7 @@ fn check_of(rule: Rule) -> &'static str {
             "staleness"
         }
         Rule::WatchIdsBelongToOneRun => "watches",
+        Rule::MemberServesHigherBounds => "stranded",
         Rule::ReportBlocked => "blocked",
         Rule::ResetNeedsSeed => "lineage",
         Rule::BoundChildResources => "window",

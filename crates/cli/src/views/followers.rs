@@ -130,11 +130,17 @@ fn render_slots(name: &str, slots: &SlotsView) -> String {
     let refusals = slots.refusals.iter().filter(|(_, count)| **count > 0);
     let refusals: Vec<String> =
         refusals.map(|(reason, count)| format!("{} {}", sanitize(reason), format_count(*count))).collect();
+    let usage = match slots.used.checked_sub(slots.max) {
+        Some(extra @ 1..) => format!(
+            "all of its {} slots, and {} that it has taken over from members that were down",
+            format_count(slots.max),
+            format_count(extra)
+        ),
+        _ => format!("{} of its {} slots", format_count(slots.used), format_count(slots.max)),
+    };
     format!(
-        "{name} uses {} of its {} slots; comparisons in progress: {}\n\
+        "{name} uses {usage}; comparisons in progress: {}\n\
          since it started: entries sent: {} ({}), redirects: {}, refusals: {}\n",
-        format_count(slots.used),
-        format_count(slots.max),
         slots.sessions,
         format_count(slots.entries_sent),
         format_bytes(slots.bytes_sent),

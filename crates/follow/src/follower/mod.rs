@@ -340,6 +340,7 @@ impl Follower {
             lineage: replica.meta.lineage,
             digest_key: replica.meta.digest_key.clone(),
             bounds: replica.meta.bounds,
+            child_bounds_max: replica.meta.bounds,
             complete: replica.meta.complete.unwrap_or_default(),
             membership_hash: replica.meta.membership_hash,
             staleness: replica.staleness(now),

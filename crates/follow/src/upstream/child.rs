@@ -277,15 +277,16 @@ impl Child {
 
     /// Returns the bounds that a round may claim. Its frames carry the higher ones of a relay that is behind.
     fn round_bounds(&self, source: &Source) -> Bounds {
-        match self.rules.is_enabled(Rule::BehindNodeStartsNoRound) {
-            true => Bounds { watermark: source.complete, ..source.bounds },
-            false => source.bounds,
+        if source.is_behind() && self.rules.is_enabled(Rule::BehindNodeStartsNoRound) {
+            Bounds { watermark: source.complete, ..source.bounds }
+        } else {
+            source.bounds_for(self.outbox.child_bounds)
         }
     }
 
     /// A relay that is behind starts only sessions. Its feed may omit a key that was deleted below the new watermark.
     fn can_start_feed_round(&self, source: &Source) -> bool {
-        self.can_start_round(source) && self.round_bounds(source) == source.bounds
+        self.can_start_round(source) && self.round_bounds(source).includes(source.bounds)
     }
 
     fn can_start_round(&self, source: &Source) -> bool {
@@ -355,7 +356,8 @@ impl Child {
         let is_fresher = source.is_relay()
             && fresh_as_of(source, now) > last_fresh_as_of.map(|as_of| as_of + self.interval / 4);
         // Writes outside a scope raise the bounds too, so they alone start a round only if a frame has left the child behind.
-        let known_bounds = if self.scope.is_some() { self.outbox.child_bounds } else { source.bounds };
+        let known_bounds =
+            if self.scope.is_some() { self.outbox.child_bounds } else { self.round_bounds(source) };
         if position < log_end
             || known_bounds != last_bounds
             || is_fresher

@@ -386,7 +386,8 @@ impl Upstream {
                 return Ok(());
             }
         };
-        if !source.bounds.includes(child_bounds) && self.rules.is_enabled(Rule::RejectOlderRounds) {
+        let bounds = source.bounds_for(child_bounds);
+        if !bounds.includes(child_bounds) && self.rules.is_enabled(Rule::RejectOlderRounds) {
             return Err(Refusal::Watermark);
         }
         // The log must be running before the child's first snapshot is taken.
@@ -397,7 +398,7 @@ impl Upstream {
         child.outbox.send(&Control::Welcome(Welcome {
             lineage: source.lineage,
             digest_key: source.digest_key.clone(),
-            bounds: source.bounds,
+            bounds,
             requires_token: source.requires_token || env.authorizer.requires_token(),
         }));
         child.outbox.send(&Control::Path(source.path.clone()));

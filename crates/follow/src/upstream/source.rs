@@ -20,6 +20,9 @@ pub struct Source {
     pub(crate) lineage: Lineage,
     pub(crate) digest_key: DigestKey,
     pub(crate) bounds: Bounds,
+    /// The highest bounds at which the node can serve a child that already has them. The store has every write up to
+    /// this watermark, and a member's clock has passed this horizon.
+    pub(crate) child_bounds_max: Bounds,
     /// The store has all writes up to this time. It is below the watermark while a relay is behind.
     pub(crate) complete: Hlc,
     pub(crate) membership_hash: u64,
@@ -62,12 +65,19 @@ impl Source {
             return None;
         }
         let own_status = status.members.iter().find(|member| member.id == status.node);
+        let bounds = Bounds { watermark: status.gc.watermark, horizon: status.gc.horizon };
+        let child_bounds_max = if rules.is_enabled(Rule::MemberServesHigherBounds) {
+            bounds.union(Bounds { watermark: status.gc.complete_until, horizon: Hlc::new(now.wall_ms, 0) })
+        } else {
+            bounds
+        };
         Some(Self {
             store: Arc::clone(store),
             scope: None,
             lineage: Lineage::of_member(status.cluster, store.get(&reset_key()).ok()?.as_ref()),
             digest_key: digest_key.clone(),
-            bounds: Bounds { watermark: status.gc.watermark, horizon: status.gc.horizon },
+            bounds,
+            child_bounds_max,
             complete: status.gc.watermark,
             membership_hash: status.membership_version.short_hash(),
             staleness: status.majority_data_as_of(now).map(|as_of| now.mono.saturating_sub(as_of.mono)),
@@ -78,6 +88,16 @@ impl Source {
             session_bytes_per_second: status.governor.cap_bytes_per_second,
             session_paused_percent: status.governor.paused_percent,
         })
+    }
+
+    /// Returns the bounds that the node states to a child with `child_bounds`. They affect no other child, so the node
+    /// need not trust this one.
+    pub(super) fn bounds_for(&self, child_bounds: Bounds) -> Bounds {
+        if self.child_bounds_max.includes(child_bounds) {
+            self.bounds.union(child_bounds)
+        } else {
+            self.bounds
+        }
     }
 
     pub(super) fn is_behind(&self) -> bool {

@@ -320,6 +320,12 @@ impl StabilityState {
         self.full_vector(local_id, own_component, membership).min_component()
     }
 
+    /// Returns the highest watermark that this node could learn of without being behind, and above which it writes.
+    pub fn complete_until(&self, local_id: NodeId, membership: &Membership) -> Hlc {
+        let time = self.stable_time(local_id, membership).min(self.published_at);
+        time.min(self.removed_writes_until.unwrap_or(time))
+    }
+
     /// Returns whether this node may lack writes at or below the watermark (`Rule::DataLossResetsVector`,
     /// `Rule::MarkBehindIfBelowWatermark`). This is always false in a single-member cluster.
     pub fn lags_watermark(&self, local_id: NodeId, membership: &Membership) -> bool {

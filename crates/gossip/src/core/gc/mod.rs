@@ -462,6 +462,7 @@ impl GarbageCollector {
         GcStatus {
             enabled: node.config.gc_enabled,
             watermark: stability.watermark,
+            complete_until: stability.complete_until(node.meta.node, &node.meta.membership),
             horizon: stability.horizon,
             blocker,
             blocker_reason: blocker.map(|blocker| self.blocker_reason(blocker.member, node, peers)),

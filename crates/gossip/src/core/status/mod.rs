@@ -278,6 +278,8 @@ pub struct GcStatus {
     pub enabled: bool,
     /// The time up to which every member has every write.
     pub watermark: Hlc,
+    /// The time up to which this node has every write. Another member's watermark may already have reached it.
+    pub complete_until: Hlc,
     /// The expiry horizon. Values that expire at or below it have expired on every member.
     pub horizon: Hlc,
     /// The member that holds the watermark back, with the time at which its progress is stuck. The slowest

@@ -5,7 +5,9 @@
 //! | `rounds` | applying an upstream's rounds, and the claims that a follower makes (F1 to F14) |
 //! | `operation` | clocks, watches, resets, limits and tokens (F15 to F22) |
 //! | `scopes` | scoped followers (F23 to F30) |
+//! | `lost_majority` | the last running member (F31) |
 
+mod lost_majority;
 mod operation;
 mod rounds;
 mod scopes;
@@ -33,7 +35,7 @@ const KEY: u16 = 1;
 
 /// Returns all scenarios of followers, sorted by rule.
 pub fn all() -> Vec<Scenario<Rule>> {
-    [rounds::SCENARIOS, operation::SCENARIOS, scopes::SCENARIOS].concat()
+    [rounds::SCENARIOS, operation::SCENARIOS, scopes::SCENARIOS, lost_majority::SCENARIOS].concat()
 }
 
 fn with_fleet(config: &mut SimConfig) {
