@@ -1,10 +1,11 @@
-//! Tests that one access token cannot take all watches, streams, exports or connections from the others.
+//! Tests that one access token cannot take all watches, streams, exports, connections or memory from the others.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use hyper::Method;
+use socket2::{Domain, Socket, Type};
 
 use crate::redis::{add_follower, add_redis_ports};
 use crate::support::{
@@ -36,6 +37,19 @@ impl Setup {
 
     fn new_token(&self, name: &str) -> String {
         self.operate(&["token", "new", name, "--read"])
+    }
+
+    fn new_writer(&self, name: &str) -> String {
+        self.operate(&["token", "new", name, "--write"])
+    }
+
+    fn start_follower(&mut self, flag: &str) -> Api {
+        let file = self.cluster.temp_dir().join("edge.token");
+        fs::write(&file, self.operate(&["token", "new", "edge", "--follow"])).unwrap();
+        let token_flag = format!("--follow-token-file={}", file.display());
+        add_follower(&mut self.cluster, &[0], &["--require-token", flag, &token_flag]);
+        self.cluster.nodes[1].start_and_wait();
+        self.cluster.api(1)
     }
 
     #[track_caller]
@@ -242,17 +256,81 @@ fn only_token_keeps_all_connections_and_one_of_several_replaces_its_idle_ones() 
     bystander.expect(&[("PING", "PONG")]);
 }
 
+/// Sends the head of a PUT from an address of `source`'s own, and the first bytes of its body.
+fn start_upload(api: Api, source: u8, access_token: &str, length: usize, sent: usize) -> TcpStream {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    socket.bind(&SocketAddr::from(([127, 0, 0, source], 0)).into()).unwrap();
+    socket.connect(&api.address.into()).unwrap();
+    let mut stream = TcpStream::from(socket);
+    let head = format!(
+        "PUT /v1/kv/upload?w=quorum HTTP/1.0\r\nHost: localhost\r\nAuthorization: Bearer {access_token}\r\n\
+         Content-Length: {length}\r\n\r\n"
+    );
+    stream.write_all(&[head.as_bytes(), &vec![b'x'; sent]].concat()).unwrap();
+    stream
+}
+
+fn put(api: Api, access_token: &str, value: Vec<u8>) -> Response {
+    api.send(Method::PUT, "/v1/kv/k", &[("authorization", &format!("Bearer {access_token}"))], value).unwrap()
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
+fn greedy_token_on_several_machines_leaves_memory_for_the_others() {
+    let setup = Setup::start(&["--body-memory-max=72MiB"]);
+    let [greedy, other] = ["greedy", "other"].map(|name| setup.new_writer(name));
+    // An upload reserves its whole length once a sixteenth has arrived.
+    let _uploads = Vec::from_iter(
+        (0..80).map(|number| start_upload(setup.api, 2 + number % 4, &greedy, 1 << 20, 1 << 16)),
+    );
+    let reason = "'greedy' has reached its share of this node's request memory, which is 32256 of 36864 KiB";
+    setup.cluster.nodes[0].wait_log(reason, 1);
+    assert!(put(setup.api, &other, vec![0; 1 << 20]).is_success());
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn greedy_token_leaves_forwarded_requests_for_the_others() {
+    let mut setup = Setup::start(&["--followers-max=1"]);
+    let [greedy, _other] = ["greedy", "other"].map(|name| setup.new_writer(name));
+    let follower = setup.start_follower("--requests-max=16");
+    setup.cluster.nodes[0].pause();
+    let _uploads = Vec::from_iter((0..8).map(|_| start_upload(follower, 1, &greedy, 1, 1)));
+    let reason = "'greedy' has reached its share of this node's forwarded requests, which is 7 of 8";
+    setup.cluster.nodes[1].wait_log(reason, 1);
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn uploads_that_were_stalled_count_towards_the_share_of_requests() {
+    let (mut cluster, secret_file) = start_with_access_tokens(2);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.push("--requests-max=16".to_owned());
+    let redis = add_redis_ports(&mut cluster)[0];
+    cluster.nodes[0].start_and_wait();
+    let setup = Setup { api: cluster.api(0), redis, operator: operator_token(&secret_file), cluster };
+    let [greedy, _other] = ["greedy", "other"].map(|name| setup.new_writer(name));
+    let mut uploads = Vec::new();
+    for _ in 0..16 {
+        uploads.push(start_upload(setup.api, 1, &greedy, 1, 0));
+        wait_until("the upload has released its permit", WAIT_TIMEOUT, || {
+            let metrics = get(setup.api, &setup.operator, "/metrics").text();
+            if metrics.contains("\nmangrove_http_requests_under_way 1\n") { Ok(()) } else { Err(metrics) }
+        });
+    }
+    // The writes now wait for the other member.
+    setup.cluster.nodes[1].pause();
+    uploads.iter_mut().for_each(|upload| upload.write_all(b"x").unwrap());
+    setup.cluster.nodes[0]
+        .wait_log("'greedy' has reached its share of this node's requests, which is 7 of 8", 1);
+}
+
 #[test]
 #[ignore = "slow: .ci/run slow runs it"]
 fn follower_enforces_shares_too() {
     let mut setup = Setup::start(&["--followers-max=1"]);
     let [greedy, other] = ["greedy", "other"].map(|name| setup.new_token(name));
-    let file = setup.cluster.temp_dir().join("edge.token");
-    fs::write(&file, setup.operate(&["token", "new", "edge", "--follow"])).unwrap();
-    let token_flag = format!("--follow-token-file={}", file.display());
-    add_follower(&mut setup.cluster, &[0], &["--require-token", "--watches-max=8", &token_flag]);
-    setup.cluster.nodes[1].start_and_wait();
-    let follower = setup.cluster.api(1);
+    let follower = setup.start_follower("--watches-max=8");
     let (_watches, refusal) = exhaust(follower, &greedy, "/v1/watch");
     assert!(
         refusal.contains("'greedy' has reached its share of this node's watches, which is 7 of 8"),

@@ -439,7 +439,10 @@ fn limit_problem(error: &ServiceError) -> Problem {
         ),
         ServiceError::ShareReached(error) => Problem::retryable(
             Kind::Overloaded,
-            format!("{} Close some, use another node, or try again later.", to_sentence(&error.to_string())),
+            format!(
+                "{} Use less at a time, use another node, or try again later.",
+                to_sentence(&error.to_string())
+            ),
         ),
         ServiceError::TooManyWatches { limit } => Problem::retryable(
             Kind::Overloaded,

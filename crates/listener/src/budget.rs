@@ -9,8 +9,10 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use service::{Access, Resource, Service, ServiceError, ServiceHandle, SharePermit};
+use service::{Access, Resource, Service, ServiceError, ServiceHandle, ShareError, SharePermit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::Requester;
 
 /// The limits on requests. Clones share them.
 #[derive(Debug, Clone)]
@@ -37,15 +39,19 @@ impl RequestLimits {
         Self {
             requests_max,
             permits: Arc::new(Semaphore::new(requests_max)),
-            request_memory: MemoryBudget::new(memory_bytes),
-            response_memory: MemoryBudget::new(memory_bytes),
+            request_memory: MemoryBudget::new(Resource::RequestMemory, memory_bytes),
+            response_memory: MemoryBudget::new(Resource::ResponseMemory, memory_bytes),
         }
     }
 
     /// Gives responses a budget of another size.
     #[must_use]
     pub fn with_response_memory(self, bytes: usize) -> Self {
-        Self { response_memory: MemoryBudget::new(bytes), ..self }
+        Self { response_memory: MemoryBudget::new(Resource::ResponseMemory, bytes), ..self }
+    }
+
+    pub fn requests_max(&self) -> usize {
+        self.requests_max
     }
 
     /// Returns the number of permits in use, and the total number of permits.
@@ -69,44 +75,54 @@ impl RequestLimits {
 }
 
 /// The error for a reservation that exceeds a budget, or the client's share of it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BudgetExhausted;
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BudgetExhausted {
+    /// The node or the client's address has reached its limit.
+    Full,
+    ShareReached(ShareError),
+}
 
 /// A budget counts memory in *units* of this size. Each unit is one semaphore permit.
 const UNIT_BYTES: usize = 1_024;
 
-/// A memory budget shared by all requests. The requests from one address may use three quarters of it.
+/// A memory budget shared by all requests. The requests from one address may use three quarters of it. Beyond the first half,
+/// memory also counts towards the share of the client's token.
 #[derive(Debug, Clone)]
 pub struct MemoryBudget {
+    resource: Resource,
     available_units: Arc<Semaphore>,
     total_units: usize,
     address_limits: AddressLimits,
 }
 
 /// Memory reserved from a budget. It is released on drop.
-#[derive(Debug)]
 pub struct BudgetReservation {
+    requester: Requester,
+    share_permit: Option<SharePermit>,
     memory_permit: Option<OwnedSemaphorePermit>,
     /// The same units, counted towards the limit of the client's address.
     address_permit: Option<AddressPermit>,
 }
 
 impl MemoryBudget {
-    pub fn new(bytes: usize) -> MemoryBudget {
+    pub fn new(resource: Resource, bytes: usize) -> MemoryBudget {
         let units_max = Semaphore::MAX_PERMITS.min(u32::MAX as usize);
         let units = bytes.div_ceil(UNIT_BYTES).clamp(1, units_max);
         MemoryBudget {
+            resource,
             available_units: Arc::new(Semaphore::new(units)),
             total_units: units,
             address_limits: AddressLimits::new(units - units / 4),
         }
     }
 
-    /// Returns a reservation of zero bytes for a request from this address.
-    pub fn empty_reservation(&self, client_ip: Option<IpAddr>) -> BudgetReservation {
+    /// Returns a reservation of zero bytes for a request from this client.
+    pub fn empty_reservation(&self, requester: Requester) -> BudgetReservation {
         BudgetReservation {
             memory_permit: None,
-            address_permit: client_ip.map(|address| self.address_limits.empty_permit(address)),
+            address_permit: requester.address.map(|address| self.address_limits.empty_permit(address)),
+            share_permit: None,
+            requester,
         }
     }
 
@@ -121,9 +137,21 @@ impl MemoryBudget {
         let permit_count = u32::try_from(additional_units).unwrap_or(u32::MAX);
         let additional_permit = Arc::clone(&self.available_units)
             .try_acquire_many_owned(permit_count)
-            .map_err(|_| BudgetExhausted)?;
+            .map_err(|_| BudgetExhausted::Full)?;
         if reservation.address_permit.as_mut().is_some_and(|permit| !permit.try_grow(additional_units)) {
-            return Err(BudgetExhausted);
+            return Err(BudgetExhausted::Full);
+        }
+        if self.available_units.available_permits() < self.total_units / 2
+            && let Err(error) = reservation.requester.charge_token(
+                &mut reservation.share_permit,
+                self.resource,
+                additional_units,
+            )
+        {
+            if let Some(permit) = &mut reservation.address_permit {
+                permit.shrink(additional_units);
+            }
+            return Err(BudgetExhausted::ShareReached(error));
         }
         match &mut reservation.memory_permit {
             Some(existing) => existing.merge(additional_permit),
@@ -181,17 +209,22 @@ impl AddressPermit {
         self.amount += additional_units;
         true
     }
-}
 
-impl Drop for AddressPermit {
-    fn drop(&mut self) {
+    fn shrink(&mut self, units: usize) {
+        self.amount -= units;
         let mut usage_by_address = self.limits.usage_by_address.lock();
         if let Some(address_total) = usage_by_address.get_mut(&self.address) {
-            *address_total -= self.amount;
+            *address_total -= units;
             if *address_total == 0 {
                 usage_by_address.remove(&self.address);
             }
         }
+    }
+}
+
+impl Drop for AddressPermit {
+    fn drop(&mut self) {
+        self.shrink(self.amount);
     }
 }
 
@@ -210,10 +243,10 @@ mod tests {
 
     #[test]
     fn reservation_reduces_budget_until_dropped() {
-        let budget = MemoryBudget::new(8 * UNIT_BYTES);
+        let budget = MemoryBudget::new(Resource::RequestMemory, 8 * UNIT_BYTES);
         let reserve = |client_ip: Option<u8>, units: usize| {
-            let mut reservation =
-                budget.empty_reservation(client_ip.map(|last_octet| [10, 0, 0, last_octet].into()));
+            let address = client_ip.map(|last_octet| [10, 0, 0, last_octet].into());
+            let mut reservation = budget.empty_reservation(Requester { address, connection: None });
             budget.grow(&mut reservation, units * UNIT_BYTES).map(|()| reservation)
         };
         let mut reservation = reserve(None, 1).unwrap();

@@ -19,6 +19,6 @@ pub use budget::{BudgetExhausted, BudgetReservation, MemoryBudget, RequestLimits
 pub use connections::{ActiveRequest, ConnectionActivity};
 pub use drain::{ClientDrain, DrainGuard};
 pub use log_throttle::LogThrottle;
-pub use shares::ConnectionShare;
+pub use shares::{ConnectionShare, Requester};
 pub use socket::ClientSocket;
 pub use tls::TlsConfig;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use service::{Access, Resource, Service, ServiceError, ServiceHandle, SharePermit};
+use service::{Access, Resource, Service, ServiceError, ServiceHandle, ShareError, SharePermit, TokenShares};
 
 use crate::ConnectionActivity;
 use crate::budget::client_network;
@@ -57,6 +57,34 @@ impl TokenConnections {
     }
 }
 
+/// The client to which a request's use of the node is charged.
+#[derive(Clone, Default)]
+pub struct Requester {
+    pub address: Option<IpAddr>,
+    /// `None` if the request has no connection of its own.
+    pub connection: Option<Arc<ConnectionShare>>,
+}
+
+impl Requester {
+    /// Adds units to `permit`, which is created if necessary. A client without a token needs none.
+    pub fn charge_token(
+        &self,
+        permit: &mut Option<SharePermit>,
+        resource: Resource,
+        units: usize,
+    ) -> Result<(), ShareError> {
+        if permit.is_none()
+            && let Some(connection) = &self.connection
+        {
+            *permit = connection.empty_permit(resource);
+        }
+        match permit {
+            Some(permit) => permit.try_grow(units),
+            None => Ok(()),
+        }
+    }
+}
+
 /// One connection's part of a token's share. It is released on drop.
 pub struct ConnectionShare {
     table: Arc<TokenConnections>,
@@ -64,7 +92,7 @@ pub struct ConnectionShare {
     network: IpAddr,
     activity: Arc<ConnectionActivity>,
     /// A copy of the table's entry, so that a request locks nothing that other connections use.
-    token: Mutex<Option<Arc<str>>>,
+    token: Mutex<Option<TokenShares>>,
     is_refused: AtomicBool,
 }
 
@@ -93,7 +121,7 @@ impl ConnectionShare {
     ) -> Result<(), ServiceError> {
         match access.name() {
             // The box keeps this rare future out of every request.
-            Some(token) if self.token.lock().as_deref() != Some(token) => {
+            Some(token) if self.token.lock().as_ref().is_none_or(|last| *last.token != *token) => {
                 let result = Box::pin(self.change_token(service, access, token)).await;
                 result.inspect_err(|_| self.is_refused.store(true, Ordering::Relaxed))
             }
@@ -104,6 +132,11 @@ impl ConnectionShare {
     /// Returns whether [`Self::claim`] has failed.
     pub fn is_refused(&self) -> bool {
         self.is_refused.load(Ordering::Relaxed)
+    }
+
+    /// Returns a permit for zero units of the token that used the connection last, if there is one.
+    fn empty_permit(&self, resource: Resource) -> Option<SharePermit> {
+        Some(self.token.lock().clone()?.empty_permit(resource))
     }
 
     async fn change_token<S: Service>(
@@ -118,8 +151,9 @@ impl ConnectionShare {
             let make_room = || self.table.evict_longest_idle(token, resource);
             permits.extend(service.acquire_share(access, resource, make_room).await?);
         }
-        let token = Arc::from(token);
-        *self.token.lock() = Some(Arc::clone(&token));
+        let shares = service.token_shares(token);
+        let token = Arc::clone(&shares.token);
+        *self.token.lock() = Some(shares);
         let activity = Arc::clone(&self.activity);
         let connection = TokenConnection { token, network: self.network, activity, _permits: permits };
         self.table.by_id.lock().insert(self.id, connection);

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use listener::BudgetExhausted;
 use model::Key;
 use service::{AccessError, ServiceError};
 
@@ -154,6 +155,15 @@ impl From<AccessError> for CommandError {
                 Self::unauthenticated(", or let this follower's clients read some keys with --open-prefix")
             }
             error => Self::with_prefix(ErrorPrefix::NoPerm, error.to_string()),
+        }
+    }
+}
+
+impl From<BudgetExhausted> for CommandError {
+    fn from(error: BudgetExhausted) -> Self {
+        match error {
+            BudgetExhausted::Full => Self::overloaded(),
+            BudgetExhausted::ShareReached(error) => ServiceError::from(error).into(),
         }
     }
 }

@@ -3,8 +3,7 @@
 mod atomic;
 mod ranges;
 
-use std::net::IpAddr;
-
+use listener::Requester;
 use model::{Action, HowMany, Key, Operation, Outcome};
 use service::{Access, MemoryPermit, Service, ServiceError, UpdateRequest, WriteOptions};
 use tokio::task::coop::consume_budget;
@@ -24,7 +23,7 @@ pub(crate) struct Keyspace<'a, S> {
     pub server: &'a Server<S>,
     pub access: &'a Access,
     pub w: HowMany,
-    pub client: IpAddr,
+    pub client: &'a Requester,
     pub output: &'a mut Output,
     /// Covers the latest read, until its reply has been charged to the output.
     pub read_memory: MemoryPermit,
@@ -53,8 +52,8 @@ impl<S: Service> Keyspace<'_, S> {
     }
 
     fn charge_request(&self, bytes: usize) -> Result<MemoryCharge, CommandError> {
-        let mut memory = MemoryCharge::new(&self.server.options.limits.request_memory, self.client);
-        memory.set(bytes).map_err(|_| CommandError::overloaded())?;
+        let mut memory = MemoryCharge::new(&self.server.options.limits.request_memory, self.client.clone());
+        memory.set(bytes)?;
         Ok(memory)
     }
 

@@ -1,8 +1,6 @@
 //! Charges a connection's large buffers to a shared budget.
 
-use std::net::IpAddr;
-
-use listener::{BudgetExhausted, BudgetReservation, MemoryBudget};
+use listener::{BudgetExhausted, BudgetReservation, MemoryBudget, Requester};
 
 /// A buffer up to this size is not charged, because the limit on connections bounds the total.
 const UNCHARGED_BYTES_MAX: usize = 64 * 1024;
@@ -10,12 +8,12 @@ const UNCHARGED_BYTES_MAX: usize = 64 * 1024;
 /// The share of a budget that one buffer holds.
 pub(crate) struct MemoryCharge {
     budget: MemoryBudget,
-    client: IpAddr,
+    client: Requester,
     reservation: Option<BudgetReservation>,
 }
 
 impl MemoryCharge {
-    pub fn new(budget: &MemoryBudget, client: IpAddr) -> Self {
+    pub fn new(budget: &MemoryBudget, client: Requester) -> Self {
         Self { budget: budget.clone(), client, reservation: None }
     }
 
@@ -26,7 +24,7 @@ impl MemoryCharge {
             return Ok(());
         }
         let reservation =
-            self.reservation.get_or_insert_with(|| self.budget.empty_reservation(Some(self.client)));
+            self.reservation.get_or_insert_with(|| self.budget.empty_reservation(self.client.clone()));
         self.budget.grow(reservation, bytes)
     }
 }

@@ -85,7 +85,7 @@ impl Output {
                 "the reply would exceed {REPLY_BYTES_MAX} bytes; request fewer keys at a time"
             )));
         }
-        self.memory.set(self.len() + self.current_bytes + size).map_err(|_| CommandError::overloaded())
+        self.memory.set(self.len() + self.current_bytes + size).map_err(CommandError::from)
     }
 
     /// Accepts a part of the current command's reply, unless it exceeds a limit.
@@ -225,7 +225,8 @@ mod tests {
 
     #[test]
     fn replies_wait_for_their_writes_and_report_each_failure_once() {
-        let memory = MemoryCharge::new(&MemoryBudget::new(1), [127, 0, 0, 1].into());
+        let memory =
+            MemoryCharge::new(&MemoryBudget::new(service::Resource::ResponseMemory, 1), Default::default());
         let mut output = Output::new(memory, Arc::default());
         let failure = || Err(ServiceError::NotAnInteger);
         for results in [

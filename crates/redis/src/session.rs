@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
-use listener::{BudgetExhausted, ConnectionShare};
+use listener::{BudgetExhausted, ConnectionShare, Requester};
 use model::HowMany;
 use service::{Access, Service, ServiceError, SharePermit};
 use tokio::sync::OwnedSemaphorePermit;
@@ -47,8 +47,7 @@ const UNAUTHENTICATED_LIMITS: Limits =
 pub(crate) struct Session<S> {
     server: Arc<Server<S>>,
     address: SocketAddr,
-    /// `None` if the session has no connection of its own.
-    share: Option<Arc<ConnectionShare>>,
+    requester: Requester,
     id: i64,
     name: Option<Bytes>,
     database: Database,
@@ -57,8 +56,8 @@ pub(crate) struct Session<S> {
     w: HowMany,
     /// The client's permissions, or the error for the commands that need any.
     access: Result<Access, CommandError>,
-    /// Whether the node had no capacity for the current pipeline.
-    is_overloaded: bool,
+    /// The error for the current pipeline, if the node or the token had no capacity for it.
+    overload: Option<CommandError>,
     transaction: Option<Transaction>,
     write_group: WriteGroup,
     /// Set only while the latest command was a read, so no write is deferred then.
@@ -85,27 +84,28 @@ pub(crate) struct Pipeline {
 impl<S: Service> Session<S> {
     pub fn new(server: Arc<Server<S>>, address: SocketAddr, share: Option<Arc<ConnectionShare>>) -> Self {
         let (service, limits) = (&server.service, &server.options.limits);
-        let output_memory = MemoryCharge::new(&limits.response_memory, address.ip());
+        let requester = Requester { address: Some(address.ip()), connection: share };
+        let output_memory = MemoryCharge::new(&limits.response_memory, requester.clone());
         Self {
             address,
-            share,
             id: server.last_client_id.fetch_add(1, Ordering::Relaxed) + 1,
             name: None,
             database: Database::zero(&server.options.db0_prefix),
             access_token: None,
             w: HowMany::Default,
             access: access_without_token(service, address),
-            is_overloaded: false,
+            overload: None,
             transaction: None,
-            write_group: WriteGroup::new(MemoryCharge::new(&limits.request_memory, address.ip())),
+            write_group: WriteGroup::new(MemoryCharge::new(&limits.request_memory, requester.clone())),
             read_group: None,
             forwarding: service.forwarder().map(Forwarding::new),
             forward_queue: None,
             write_report: None,
             subscriptions: Subscriptions::default(),
-            input_memory: MemoryCharge::new(&limits.request_memory, address.ip()),
+            input_memory: MemoryCharge::new(&limits.request_memory, requester.clone()),
             output: Output::new(output_memory, Arc::clone(&server.options.metrics)),
             is_closing: false,
+            requester,
             server,
         }
     }
@@ -126,7 +126,7 @@ impl<S: Service> Session<S> {
 
     /// Returns an empty charge to the budget for requests.
     pub fn new_request_charge(&self) -> MemoryCharge {
-        MemoryCharge::new(&self.server.options.limits.request_memory, self.address.ip())
+        MemoryCharge::new(&self.server.options.limits.request_memory, self.requester.clone())
     }
 
     pub fn has_access(&self) -> bool {
@@ -152,23 +152,22 @@ impl<S: Service> Session<S> {
     /// Admits a pipeline, as the HTTP server admits a request. The token is verified again, because it may have been
     /// revoked.
     pub async fn begin_pipeline(&mut self) -> Pipeline {
-        let started_at = Instant::now();
-        let permit = Arc::clone(&self.server.options.limits.permits).try_acquire_owned().ok();
-        self.is_overloaded = permit.is_none();
-        if !self.is_overloaded && (self.access_token.is_some() || self.access.is_err()) {
+        let mut pipeline = Pipeline { started_at: Instant::now(), _permit: None, _share: None };
+        self.overload = self.reserve_capacity(&mut pipeline).await.err();
+        pipeline
+    }
+
+    async fn reserve_capacity(&mut self, pipeline: &mut Pipeline) -> Result<(), CommandError> {
+        let permits = Arc::clone(&self.server.options.limits.permits);
+        let permit = permits.try_acquire_owned().map_err(|_| CommandError::overloaded())?;
+        if self.access_token.is_some() || self.access.is_err() {
             self.access = self.current_access().await;
         }
-        let share = match &self.access {
-            Ok(access) if !self.is_overloaded => {
-                self.server.options.limits.acquire_share(&self.server.service, access).await
-            }
-            _ => Ok(None),
-        };
-        let Ok(share) = share else {
-            self.is_overloaded = true;
-            return Pipeline { started_at, _permit: None, _share: None };
-        };
-        Pipeline { started_at, _permit: permit, _share: share }
+        if let Ok(access) = &self.access {
+            pipeline._share = self.server.options.limits.acquire_share(&self.server.service, access).await?;
+        }
+        pipeline._permit = Some(permit);
+        Ok(())
     }
 
     async fn current_access(&mut self) -> Result<Access, CommandError> {
@@ -316,8 +315,8 @@ impl<S: Service> Session<S> {
         }
         let has_signed_in = self.access.is_ok() || self.access_token.is_some();
         if !(spec.has(Flag::SetsMode) && has_signed_in) {
-            if self.is_overloaded {
-                return Err(CommandError::overloaded());
+            if let Some(error) = &self.overload {
+                return Err(error.clone());
             }
             if !spec.has(Flag::NoAuth) {
                 self.access.as_ref().map_err(Clone::clone)?;
@@ -355,7 +354,7 @@ impl<S: Service> Session<S> {
             server: &self.server,
             access,
             w: self.w,
-            client: self.address.ip(),
+            client: &self.requester,
             output: &mut self.output,
             read_memory: None,
             forwarding: self.forwarding.as_mut(),
@@ -420,7 +419,7 @@ impl<S: Service> Session<S> {
         if self.server.service.requires_access_token() {
             let access_token = String::from_utf8_lossy(&password).trim().to_owned();
             let access = self.server.service.authenticate(&access_token).await?;
-            if let Some(share) = &self.share {
+            if let Some(share) = &self.requester.connection {
                 share.claim(&self.server.service, &access).await.inspect_err(|_| self.is_closing = true)?;
             }
             self.access = Ok(access.with_address(Some(self.address)));

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use model::{Dot, Key};
 use service::{
     ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, MAJORITY_REQUIRED, MAJORITY_UNREACHABLE,
-    Service, ServiceError,
+    Resource, Service, ServiceError,
 };
 
 use crate::headers::{CLUSTER, CONSISTENCY, CONTEXT, HOPS, IMPORT, TRACE_PARENT, list_header_items};
@@ -117,7 +117,8 @@ impl<'a, S: Service> Forwarding<'a, S> {
 
     /// Sends the request to a seed.
     pub async fn send(&self, body: Bytes) -> Result<ForwardedResponse, Problem> {
-        let is_admin = AdmittedRequest::from_parts(self.parts)?.access.is_admin();
+        let access = &AdmittedRequest::from_parts(self.parts)?.access;
+        let _share = self.app.service.acquire_share(access, Resource::Forwards, || false).await?;
         let request = ForwardedRequest {
             method: self.parts.method.to_string(),
             // A long poll waits at the follower, so that it does not occupy a member.
@@ -128,7 +129,7 @@ impl<'a, S: Service> Forwarding<'a, S> {
         self.forwarder.forward(request).await.map_err(|error| match error {
 ServiceError::Timeout { mut reason } => {
 // The reason can contain the URL of the seed, which only admins may see.
-if !is_admin && service::public_reason(&reason) != Some(reason.as_str()) { reason = "this follower forwarded the request, but received no response".into(); }
+if !access.is_admin() && service::public_reason(&reason) != Some(reason.as_str()) { reason = "this follower forwarded the request, but received no response".into(); }
 match self.parts.method.is_safe() {
 true => Problem::retryable(ProblemKind::Timeout, service::to_sentence(&reason) + " Try again."),
 false => ServiceError::Timeout { reason }.into(),

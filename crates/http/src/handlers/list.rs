@@ -1,7 +1,6 @@
 //! Handlers that list, count or delete a range of keys. A listing is either a JSON page or an NDJSON stream.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::unfold;
-use listener::{BudgetReservation, MemoryBudget};
+use listener::{BudgetReservation, MemoryBudget, Requester};
 use model::Key;
 use service::{
     Access, ListPage, ListRequest, Permission, RangeDeleteRequest, Service, ServiceError, ServiceHandle,
@@ -95,7 +94,7 @@ async fn list_range<S: Service>(
             access: access.clone(),
             sent_rows: 0,
             budget: app.options.limits.response_memory.clone(),
-            client_ip: ClientInfo::address(parts).map(|address| address.ip()),
+            requester: ClientInfo::requester(parts),
         };
         return stream_response(app, listing, parts).await;
     }
@@ -263,7 +262,7 @@ struct StreamedListing {
     pub access: Access,
     sent_rows: u64,
     budget: MemoryBudget,
-    client_ip: Option<IpAddr>,
+    requester: Requester,
 }
 
 /// The lines of one page.
@@ -361,7 +360,7 @@ impl StreamedListing {
         timeout: Duration,
     ) -> Result<EncodedPage, ServiceError> {
         let deadline = Instant::now() + timeout;
-        let mut reservation = self.budget.empty_reservation(self.client_ip);
+        let mut reservation = self.budget.empty_reservation(self.requester.clone());
         loop {
             let page = self.read_page(service).await?;
             let bytes = page.chunk.len();
@@ -378,7 +377,7 @@ impl StreamedListing {
         bytes: usize,
         deadline: Instant,
     ) -> Result<BudgetReservation, ServiceError> {
-        let mut reservation = self.budget.empty_reservation(self.client_ip);
+        let mut reservation = self.budget.empty_reservation(self.requester.clone());
         while Instant::now() < deadline {
             sleep(MEMORY_RETRY_INTERVAL).await;
             if self.budget.grow(&mut reservation, bytes).is_ok() {

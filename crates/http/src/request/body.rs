@@ -2,13 +2,14 @@
 //! Errors are returned as a `Problem`, an RFC 9457 error response.
 
 use std::future::poll_fn;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use bytes::{Bytes, BytesMut};
+use listener::Requester;
+use service::{Resource, ServiceError, SharePermit};
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -45,14 +46,18 @@ pub(crate) struct RequestBody {
     /// Whether reading has started. The first read sends `100 Continue` if the client expects it.
     read_started: bool,
     permit: RequestPermit,
-    pub client_ip: Option<IpAddr>,
+    pub requester: Requester,
 }
 
 /// A request's permit from the semaphore that limits concurrent requests. It is released while the body is
 /// stalled, so that slow clients do not block other requests.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct RequestPermit {
     acquired: Option<OwnedSemaphorePermit>,
+    /// The request's part of its token's share, which is released together with the permit.
+    share: Option<SharePermit>,
+    /// The number of all permits.
+    requests_max: usize,
     /// The semaphore from which to reacquire the permit. It is set only while the permit is released.
     reacquire_from: Option<Arc<Semaphore>>,
 }
@@ -76,19 +81,25 @@ pub(crate) struct BodyLimits {
 pub(crate) struct SharedBody(Arc<Mutex<RequestBody>>);
 
 impl SharedBody {
-    pub fn new(body: Body, client_ip: Option<IpAddr>) -> Self {
+    pub fn new(body: Body, requester: Requester) -> Self {
         SharedBody(Arc::new(Mutex::new(RequestBody {
             body,
             read_started: false,
             permit: RequestPermit::default(),
-            client_ip,
+            requester,
         })))
     }
 
     /// Stores the request's permit in the body, which keeps it until the response is ready.
-    pub fn attach_permit(&mut self, permit: OwnedSemaphorePermit) {
+    pub fn attach_permit(
+        &mut self,
+        permit: OwnedSemaphorePermit,
+        share: Option<SharePermit>,
+        requests_max: usize,
+    ) {
         if let Some(body) = Arc::get_mut(&mut self.0) {
-            body.get_mut().permit.acquired = Some(permit);
+            body.get_mut().permit =
+                RequestPermit { acquired: Some(permit), share, requests_max, reacquire_from: None };
         }
     }
 
@@ -151,7 +162,7 @@ impl RequestBody {
             }
             buffer.extend_from_slice(&chunk);
         }
-        self.permit.reacquire().await?;
+        self.permit.reacquire(&self.requester).await?;
         Ok(if buffer.is_empty() { first_chunk } else { buffer.freeze() })
     }
 
@@ -213,16 +224,20 @@ impl RequestPermit {
     fn release(&mut self) {
         if let Some(permit) = self.acquired.take() {
             self.reacquire_from = Some(Arc::clone(permit.semaphore()));
+            self.share = None;
         }
     }
 
     /// Acquires a permit again after `release`. This request waits in the semaphore's queue, whereas new
     /// requests never wait. It therefore gets the next free permit.
-    async fn reacquire(&mut self) -> Result<(), Problem> {
-        if let Some(semaphore) = self.reacquire_from.take() {
-            let permit = timeout(PERMIT_REACQUIRE_TIMEOUT, semaphore.acquire_owned()).await;
-            self.acquired = Some(permit.ok().and_then(Result::ok).ok_or_else(overloaded)?);
+    async fn reacquire(&mut self, requester: &Requester) -> Result<(), Problem> {
+        let Some(semaphore) = self.reacquire_from.take() else { return Ok(()) };
+        let permit = timeout(PERMIT_REACQUIRE_TIMEOUT, semaphore.acquire_owned()).await;
+        let permit = permit.ok().and_then(Result::ok).ok_or_else(overloaded)?;
+        if self.requests_max - permit.semaphore().available_permits() > self.requests_max / 2 {
+            requester.charge_token(&mut self.share, Resource::Requests, 1).map_err(ServiceError::from)?;
         }
+        self.acquired = Some(permit);
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use listener::ConnectionShare;
+use listener::{ConnectionShare, Requester};
 use service::Access;
 use tokio::sync::OwnedMutexGuard;
 
@@ -30,6 +30,11 @@ impl ClientInfo {
     /// Returns the client's address, or `None` if the request did not arrive over a socket.
     pub fn address(parts: &Parts) -> Option<SocketAddr> {
         parts.extensions.get::<ClientInfo>().map(|client| client.address)
+    }
+
+    pub fn requester(parts: &Parts) -> Requester {
+        let Some(client) = parts.extensions.get::<ClientInfo>() else { return Requester::default() };
+        Requester { address: Some(client.address.ip()), connection: Some(Arc::clone(&client.share)) }
     }
 
     /// Rejects the request if its connection exceeds the per-address limit.
@@ -73,7 +78,7 @@ impl BodyGuard {
         let body = AdmittedRequest::from_parts(parts)?
             .body
             .clone()
-            .unwrap_or_else(|| SharedBody::new(Body::empty(), None));
+            .unwrap_or_else(|| SharedBody::new(Body::empty(), Requester::default()));
         body.try_lock()
             .map(BodyGuard)
             .ok_or_else(|| Problem::internal("the request body was extracted twice"))

@@ -1,6 +1,5 @@
 //! Charges large responses to a memory budget until they have been sent.
 
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -9,13 +8,17 @@ use axum::body::{Body, HttpBody};
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
-use listener::{BudgetExhausted, BudgetReservation, MemoryBudget};
+use listener::{BudgetExhausted, BudgetReservation, MemoryBudget, Requester};
+use service::ServiceError;
 
 use crate::problem::{Problem, overloaded};
 
 impl From<BudgetExhausted> for Problem {
-    fn from(_: BudgetExhausted) -> Self {
-        overloaded()
+    fn from(error: BudgetExhausted) -> Self {
+        match error {
+            BudgetExhausted::Full => overloaded(),
+            BudgetExhausted::ShareReached(error) => ServiceError::from(error).into(),
+        }
     }
 }
 
@@ -27,14 +30,14 @@ pub(crate) const BUDGETED_RESPONSE_BYTES_MIN: usize = 64 * 1024;
 /// that slow readers can tie up. Fails if the budget is exhausted. A streaming response is not charged here.
 pub(crate) fn reserve_response_memory(
     response: Response,
-    client_ip: Option<IpAddr>,
+    requester: Requester,
     budget: &MemoryBudget,
 ) -> Result<Response, Problem> {
     let length = response.body().size_hint().exact().and_then(|length| usize::try_from(length).ok());
     let Some(length) = length.filter(|length| *length >= BUDGETED_RESPONSE_BYTES_MIN) else {
         return Ok(response);
     };
-    let mut reservation = budget.empty_reservation(client_ip);
+    let mut reservation = budget.empty_reservation(requester);
     budget.grow(&mut reservation, length)?;
     Ok(response.map(|body| Body::new(BudgetedBody { body, reservation: Arc::new(reservation) })))
 }

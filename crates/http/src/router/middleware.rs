@@ -59,8 +59,7 @@ pub(crate) async fn handle_request<S: Service>(
     let request_info = RequestInfo::from_parts(&parts);
     let client_is_event_source = route.serves_event_source() && watch::accepts_event_stream(&parts);
     let expects_continue = parts.headers.contains_key(header::EXPECT);
-    let client_ip = request_info.client_addr.map(|addr| addr.ip());
-    let mut body = (!body.is_end_stream()).then(|| SharedBody::new(body, client_ip));
+    let mut body = (!body.is_end_stream()).then(|| SharedBody::new(body, ClientInfo::requester(&parts)));
     let result = AssertUnwindSafe(admit_and_run(app, route, parts, &mut body, handler)).catch_unwind().await;
     let result = result.unwrap_or_else(|panic| Err(Problem::internal(panic_message(panic.as_ref()))));
     let mut response = result.unwrap_or_else(|problem| {
@@ -113,18 +112,10 @@ async fn admit_and_run<S: Service>(
     // The service has a separate limit for watches and long polls (`Wait`).
     let needs_request_permit = !matches!(route.auth, AuthRequirement::Probe | AuthRequirement::SignIn)
         && !matches!(route.kind(&parts), RequestKind::Watch | RequestKind::Wait);
-    let _permit = match route.auth {
+    let mut permit = match route.auth {
         AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),
         _ if !needs_request_permit => None,
-        // If the request has a body, the permit moves into the body. The body can then release the permit
-        // while the upload is stalled.
-        _ => match (try_acquire_permit(&app.options.limits.permits)?, body.as_mut()) {
-            (permit, None) => Some(permit),
-            (permit, Some(body)) => {
-                body.attach_permit(permit);
-                None
-            }
-        },
+        _ => Some(try_acquire_permit(&app.options.limits.permits)?),
     };
     let access = match app.authorize(route.auth, &parts).await {
         // The dashboard asks the user to sign in instead of returning an error.
@@ -138,14 +129,23 @@ async fn admit_and_run<S: Service>(
     {
         client.share.claim(&app.service, &access).await?;
     }
-    let _share = if needs_request_permit {
+    let mut share = if needs_request_permit {
         app.options.limits.acquire_share(&app.service, &access).await?
     } else {
         None
     };
+    // If the request has a body, the permit moves into the body. The body can then release the permit
+    // while the upload is stalled.
+    if needs_request_permit
+        && let Some(body) = body
+        && let Some(permit) = permit.take()
+    {
+        body.attach_permit(permit, share.take(), app.options.limits.requests_max());
+    }
     let audit_guard = AuditGuard::start(route.auth, &parts, &access, &app.audit_log);
-    let (is_get, client_addr, is_admin) =
-        (parts.method == Method::GET, ClientInfo::address(&parts), access.is_admin());
+    let is_get = parts.method == Method::GET;
+    let is_admin = access.is_admin();
+    let requester = ClientInfo::requester(&parts);
     parts.extensions.insert(AdmittedRequest { access, body: body.clone() });
     let mut response = handler(Request::from_parts(parts, Body::empty())).await;
     // A handler that fails puts its problem into a response extension.
@@ -156,11 +156,7 @@ async fn admit_and_run<S: Service>(
     match problem {
         Some(problem) => Err(redact_problem(problem, is_admin)),
         // A large response counts against a memory budget until it has been sent.
-        None if is_get => reserve_response_memory(
-            response,
-            client_addr.map(|addr| addr.ip()),
-            &app.options.limits.response_memory,
-        ),
+        None if is_get => reserve_response_memory(response, requester, &app.options.limits.response_memory),
         None => Ok(response),
     }
 }

@@ -185,7 +185,7 @@ impl<S: Service> App<S> {
         // Memory is reserved as bytes arrive. Otherwise a client could exhaust the budget just by declaring a
         // large `Content-Length`.
         let budget = &self.options.limits.request_memory;
-        let mut reservation = budget.empty_reservation(body.client_ip);
+        let mut reservation = budget.empty_reservation(body.requester.clone());
         let bytes = body.read_with_budget(limits, |bytes| Ok(budget.grow(&mut reservation, bytes)?)).await?;
         Ok((bytes, reservation))
     }

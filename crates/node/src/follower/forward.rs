@@ -24,6 +24,7 @@ use super::seed_client::SeedClient;
 use super::seeds::{RESPONSE_BYTES_MAX, Seeds, SendError, reports_cut_off};
 use super::state::{FollowerState, Serving};
 use crate::host::memory_pool::MemoryPool;
+use crate::host::ports::forwards_max;
 use crate::replica::listing;
 
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +49,7 @@ impl SeedForwarder {
         consistency: Consistency,
         memory: MemoryPool,
     ) -> Self {
-        let permits = Semaphore::new((requests_max / 2).max(1));
+        let permits = Semaphore::new(forwards_max(requests_max));
         Self {
             seeds: Seeds::new(client, state.seeds.clone(), memory),
             outage: Arc::default(),

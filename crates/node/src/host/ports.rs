@@ -54,6 +54,11 @@ pub(crate) fn stop_after_drain(
     });
 }
 
+/// Returns how many requests a follower forwards at the same time.
+pub fn forwards_max(requests_max: usize) -> usize {
+    (requests_max / 2).max(1)
+}
+
 /// Serves clients until `draining` is cancelled. The returned task finishes when the last connection has closed.
 pub fn spawn_server<S: Service>(
     service: ServiceHandle<S>,
@@ -65,8 +70,12 @@ pub fn spawn_server<S: Service>(
     draining: &CancellationToken,
 ) -> JoinHandle<()> {
     let limits = connection_limits::from_settings(settings);
+    let half_in_kib = |bytes| usize::try_from(bytes / 2 / 1_024).unwrap_or(usize::MAX);
     let share_limits = ShareLimits {
         requests: settings.requests_max.div_ceil(2),
+        forwards: forwards_max(settings.requests_max),
+        request_kib: half_in_kib(settings.body_memory_max),
+        response_kib: half_in_kib(settings.response_memory_max),
         watches: limits.watches,
         streams: http_api::STREAMS_MAX,
         exports: CONCURRENT_EXPORTS_MAX - 1,

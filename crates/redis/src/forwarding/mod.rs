@@ -13,7 +13,7 @@ use bytes::Bytes;
 use model::{Dot, HowMany, Key};
 use service::{
     Access, ExpectedState, FORWARDED_REDIS_MEDIA_TYPE, FORWARDED_REDIS_PATH, ForwardedRequest,
-    ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER, REDACTED_DETAIL, Readiness, Service,
+    ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER, REDACTED_DETAIL, Readiness, Resource, Service,
     ServiceError, ServiceHandle, public_reason,
 };
 
@@ -72,7 +72,9 @@ impl Forwarding {
             headers.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
         let request =
             ForwardedRequest { method: "POST".into(), target: FORWARDED_REDIS_PATH.into(), headers, body };
+        let share = service.acquire_share(access, Resource::Forwards, || false).await?;
         let response = self.forwarder.forward(request).await.map_err(|error| send_error(error, access))?;
+        drop(share);
         if response.status != 200 {
             return Err(status_error(&response));
         }

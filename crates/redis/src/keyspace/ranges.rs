@@ -124,7 +124,7 @@ impl<S: Service> Keyspace<'_, S> {
                 return Ok(None);
             }
             let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
-            memory.set(bytes).map_err(|_| CommandError::overloaded())?;
+            memory.set(bytes)?;
         }
         Ok(Some((keys, memory)))
     }

@@ -50,7 +50,7 @@ impl<S: Service> Session<S> {
             };
         }
         // The queue takes over the charge for this command.
-        self.charge_input(0).map_err(|_| CommandError::overloaded())?;
+        self.charge_input(0)?;
         let memory = self.new_request_charge();
         let queue = self.forward_queue.get_or_insert(ForwardQueue {
             commands: Vec::new(),
@@ -59,7 +59,7 @@ impl<S: Service> Session<S> {
             memory,
         });
         queue.bytes += request_bytes(&arguments);
-        queue.memory.set(queue.bytes).map_err(|_| CommandError::overloaded())?;
+        queue.memory.set(queue.bytes)?;
         queue.commands.push(arguments);
         queue.atomic_count += usize::from(is_atomic);
         ends_pipeline |= queue.atomic_count >= ATOMIC_COMMANDS_MAX;

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use listener::BudgetExhausted;
 use model::{Action, HowMany, Key, Operation};
 use service::{Service, Step};
 
@@ -148,7 +147,7 @@ impl<S: Service> Session<S> {
                 return Err(request_too_long());
             }
             transaction.requests.push((spec, arguments));
-            self.charge_input(0).map_err(|BudgetExhausted| CommandError::overloaded())?;
+            self.charge_input(0)?;
         }
         Ok(Reply::Status("QUEUED"))
     }

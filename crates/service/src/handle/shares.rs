@@ -1,11 +1,14 @@
 //! Enforces each access token's share of the node's resources.
 
+use std::sync::Arc;
+
 use futures_util::{Stream, StreamExt};
 
 use super::ServiceHandle;
 use crate::shares::{Claim, Shares};
 use crate::{
     Access, AccessError, Resource, Service, ServiceError, ShareLimits, SharePermit, ShareRefusalCount,
+    TokenShares,
 };
 
 impl<S: Service> ServiceHandle<S> {
@@ -35,6 +38,10 @@ impl<S: Service> ServiceHandle<S> {
             return Err(error.into());
         }
         self.shares.try_acquire(Claim { may_exceed_share: true, ..claim }).map(Some)
+    }
+
+    pub fn token_shares(&self, token: &str) -> TokenShares {
+        TokenShares { shares: Arc::clone(&self.shares), token: token.into() }
     }
 
     /// Any valid access token may read the counts, because they are part of the metrics.

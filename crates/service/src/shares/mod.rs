@@ -1,4 +1,4 @@
-//! Divides a node's requests, watches, streams, exports and connections among access tokens.
+//! Divides a node's requests, watches, streams, exports, connections and memory among access tokens.
 //!
 //! A token's *share* of a resource is seven eighths of what the other tokens leave, and at least one unit. A token can
 //! therefore use most of an idle node, but some always remains for the next one. Nothing is taken away from a token whose
@@ -21,6 +21,11 @@ use crate::{ServiceError, Warning};
 pub enum Resource {
     /// The concurrent requests beyond half of the node's limit.
     Requests,
+    /// The requests for which a follower waits for a member.
+    Forwards,
+    /// The KiB of requests, and those of responses, beyond half of their budget.
+    RequestMemory,
+    ResponseMemory,
     /// Watches, long polls and Redis subscriptions.
     Watches,
     /// Streaming listings, live dashboard pages and waits for followers.
@@ -36,6 +41,9 @@ impl Resource {
     pub fn name(self) -> &'static str {
         match self {
             Self::Requests => "requests",
+            Self::Forwards => "forwarded requests",
+            Self::RequestMemory => "request memory",
+            Self::ResponseMemory => "response memory",
             Self::Watches => "watches",
             Self::Streams => "streams",
             Self::Exports => "exports",
@@ -48,6 +56,9 @@ impl Resource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareLimits {
     pub requests: usize,
+    pub forwards: usize,
+    pub request_kib: usize,
+    pub response_kib: usize,
     pub watches: usize,
     pub streams: usize,
     pub exports: usize,
@@ -58,6 +69,9 @@ pub struct ShareLimits {
 impl ShareLimits {
     pub const UNLIMITED: Self = Self {
         requests: usize::MAX,
+        forwards: usize::MAX,
+        request_kib: usize::MAX,
+        response_kib: usize::MAX,
         watches: usize::MAX,
         streams: usize::MAX,
         exports: usize::MAX,
@@ -68,6 +82,9 @@ impl ShareLimits {
     fn of(&self, resource: Resource) -> usize {
         match resource {
             Resource::Requests => self.requests,
+            Resource::Forwards => self.forwards,
+            Resource::RequestMemory => self.request_kib,
+            Resource::ResponseMemory => self.response_kib,
             Resource::Watches => self.watches,
             Resource::Streams => self.streams,
             Resource::Exports => self.exports,
@@ -86,9 +103,10 @@ pub fn admin_watches_min(watches_max: usize) -> usize {
 /// The error for a token that already holds its share of a resource.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the access token '{token}' has reached its share of this node's {}{}, which is {share} of {limit}",
+    "the access token '{token}' has reached its share of this node's {}{}, which is {share} of {limit}{}",
     .resource.name(),
-    if matches!(.resource, Resource::ConnectionsFrom(_)) { " from one address" } else { "" }
+    if matches!(.resource, Resource::ConnectionsFrom(_)) { " from one address" } else { "" },
+    if matches!(.resource, Resource::RequestMemory | Resource::ResponseMemory) { " KiB" } else { "" }
 )]
 pub struct ShareError {
     pub token: Arc<str>,
@@ -121,6 +139,11 @@ struct Holdings {
 }
 
 impl Holdings {
+    fn add(&mut self, token: &Arc<str>, units: usize) {
+        self.total += units;
+        *self.by_token.entry(Arc::clone(token)).or_default() += units;
+    }
+
     fn held_by(&self, token: &str) -> usize {
         self.by_token.get(token).copied().unwrap_or(0)
     }
@@ -160,9 +183,8 @@ impl Shares {
         let mut all_holdings = self.holdings.lock();
         let holdings = all_holdings.entry(resource).or_default();
         holdings.check(claim, self.limits.of(resource))?;
-        holdings.total += 1;
-        *holdings.by_token.entry(Arc::clone(&token)).or_default() += 1;
-        Ok(SharePermit { shares: Arc::clone(self), token, resource })
+        holdings.add(&token, 1);
+        Ok(SharePermit { shares: Arc::clone(self), token, resource, units: 1 })
     }
 
     pub fn record_refusal(&self, error: &ShareError) {
@@ -183,20 +205,58 @@ impl Shares {
     }
 }
 
-/// One unit of a resource, which counts towards a token's share until it is dropped.
+/// The shares of one token, for callers that cannot wait. Unlike [`crate::ServiceHandle::acquire_share`], they make no
+/// exception for a cluster's only token, because that takes a read of the store.
+#[derive(Clone)]
+pub struct TokenShares {
+    pub(crate) shares: Arc<Shares>,
+    pub token: Arc<str>,
+}
+
+impl TokenShares {
+    /// Returns a permit for zero units.
+    pub fn empty_permit(self, resource: Resource) -> SharePermit {
+        SharePermit { shares: self.shares, token: self.token, resource, units: 0 }
+    }
+}
+
+/// Units of a resource, which count towards a token's share until the permit is dropped.
 pub struct SharePermit {
     shares: Arc<Shares>,
     token: Arc<str>,
     resource: Resource,
+    units: usize,
+}
+
+impl SharePermit {
+    /// Adds a positive number of units. A token's sole permit may exceed the share, so that one large request can succeed.
+    pub fn try_grow(&mut self, units: usize) -> Result<(), ShareError> {
+        let resource = self.resource;
+        let limit = self.shares.limits.of(resource);
+        let mut all_holdings = self.shares.holdings.lock();
+        let holdings = all_holdings.entry(resource).or_default();
+        let held = holdings.held_by(&self.token);
+        let share = holdings.share_of(&self.token, limit);
+        if held > self.units && held + units > share {
+            // `Shares::warnings` takes the two locks in the opposite order.
+            drop(all_holdings);
+            let error = ShareError { token: Arc::clone(&self.token), resource, share, limit };
+            self.shares.record_refusal(&error);
+            return Err(error);
+        }
+        holdings.add(&self.token, units);
+        self.units += units;
+        Ok(())
+    }
 }
 
 impl Drop for SharePermit {
     fn drop(&mut self) {
         let mut all_holdings = self.shares.holdings.lock();
         let Some(holdings) = all_holdings.get_mut(&self.resource) else { return };
-        holdings.total -= 1;
+        holdings.total -= self.units;
         match holdings.by_token.get_mut(&self.token) {
-            Some(held @ 2..) => *held -= 1,
+            Some(held) if *held > self.units => *held -= self.units,
             _ => drop(holdings.by_token.remove(&self.token)),
         }
         if holdings.total == 0 {

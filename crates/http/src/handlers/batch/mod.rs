@@ -73,9 +73,9 @@ pub(crate) async fn run_batch<S: Service>(
     app.options.limits.request_memory.grow(&mut reservation, parsed_bytes)?;
     // A member frees the body here. A follower may have to forward it.
     let forwarding = Forwarding::new(&app, &parts).zip(Some(bytes));
-    let client_ip = body.client_ip;
+    let requester = body.requester.clone();
     let charge_budget =
-        |response| reserve_response_memory(response, client_ip, &app.options.limits.response_memory);
+        |response| reserve_response_memory(response, requester.clone(), &app.options.limits.response_memory);
     let as_of = operations.iter().fold(app.follower_as_of(), |as_of, operation| match operation {
         service::BatchOperation::Get(key, _) => as_of.for_prefix(&app, key.as_bytes()),
         _ => as_of,

@@ -115,7 +115,7 @@ table! {
         WATCHES_MAX Gauge "mangrove_watches_max" [] "The limit on open watches and long polls.";
         SHARE_REFUSALS Counter "mangrove_share_refusals_total" ["token", "resource"]
             "The requests, watches, streams, exports and connections that were refused because an access token had \
-             reached its share. Only the 100 series with the latest refusals exist.";
+             reached its share of them, or of the memory. Only the 100 series with the latest refusals exist.";
         WATCH_QUEUED_BYTES Gauge "mangrove_watch_waiting_bytes" []
             "Bytes of events that are queued for watch clients.";
     }
