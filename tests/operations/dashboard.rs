@@ -800,3 +800,18 @@ fn key_browser_shows_the_quotas_of_its_folder() {
     assert!(quotas.contains(">shops/<") && quotas.contains(">shops/01/cache/<"), "{quotas}");
     assert!(!quotas.contains("flags/"), "{quotas}");
 }
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn seventh_window_of_a_node_loads_and_updates() {
+    let cluster = Cluster::start(1, FLAGS);
+    let browser = Browser::start();
+    for _ in 0..7 {
+        browser.add_window();
+        browser.open(cluster.api(0), "/");
+        browser.wait_text("#verdict", "is the only member");
+    }
+    cluster.api(0).put("a", "");
+    cluster.api(0).put("b", "");
+    browser.wait_text("#verdict", "its 2 keys");
+}

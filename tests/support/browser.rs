@@ -63,6 +63,13 @@ impl Browser {
         self.session_command("url", &json!({ "url": format!("http://{}{path}", api.address) }));
     }
 
+    /// Opens another window, to which the following calls apply.
+    #[track_caller]
+    pub fn add_window(&self) {
+        let window = self.session_command("window/new", &json!({ "type": "window" }));
+        self.session_command("window", &json!({ "handle": window["handle"] }));
+    }
+
     /// Runs `script` as a function body in the page and returns its result.
     #[track_caller]
     pub fn run_script(&self, script: &str) -> Value {

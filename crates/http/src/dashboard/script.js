@@ -25,12 +25,15 @@ function startLiveUpdates(main) {
   const connect = () => {
     disconnect();
     events = new EventSource(main.dataset.live + location.search);
+    let updateCount = 0;
     events.onmessage = ({ data }) => {
       const next = new DOMParser().parseFromString(`<main>${JSON.parse(data)}</main>`, "text/html").querySelector("main");
       for (const { name, value } of main.attributes) next.setAttribute(name, value);
       patchElement(main, next);
       updatedAt = new Date();
       document.body.classList.remove("stale");
+      // A browser opens at most six connections to a node, so further pages load only if this one releases its own.
+      if (++updateCount === 3) connect();
     };
     events.onerror = () => {
       stale.textContent = `This node is not responding. The page was last updated at ${updatedAt.toLocaleTimeString()}. Reconnecting.`;
