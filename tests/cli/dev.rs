@@ -238,3 +238,16 @@ fn rejects_busy_ports_and_foreign_directories() {
     dev.api(0).put("a", "1");
     wait_value(dev.api(2), "a", "1");
 }
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn start_is_no_incident_on_the_dashboard() {
+    let dev = DevCluster::start();
+    for index in 0..3 {
+        wait_until("the timeline has a sample", WAIT_TIMEOUT, || {
+            let page = dev.api(index).fetch("/").unwrap().text();
+            assert!(!page.contains("Degraded for"), "{page}");
+            if page.contains("No incidents in the last 10 s") { Err(page) } else { Ok(()) }
+        });
+    }
+}

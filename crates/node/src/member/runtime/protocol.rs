@@ -13,7 +13,6 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use follow::FleetSummary;
 use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, ServingState, Status};
-use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
 use gossip::policy::merges::event_waits_for_merges;
 use gossip::policy::outgoing::QueueFull;
@@ -31,6 +30,7 @@ use transport::{Direction, Inbox, JoinReply, OutFrame, RefusalCode, SendError, T
 
 use super::join_screen::{JoinScreen, ScreenedJoin};
 use super::repair_pool::{RepairPool, log_dot_collisions};
+use crate::host::clock::wall_ms;
 use crate::host::disk::files::NodeFiles;
 use crate::host::disk::watchdog::{DiskOperation, OperationTracker};
 use crate::host::tasks;
@@ -409,11 +409,7 @@ impl Runtime for NodeRuntime<'_> {
         // the request could pass the check of `status` and then be rejected because `serving` is still false.
         self.driver.update_serving(&status.serving);
         self.driver.member.was_leaving.fetch_or(status.leaving.is_some(), Ordering::SeqCst);
-        // Every member counts as down until its first heartbeat.
-        if status.serving != ServingState::Starting {
-            let down = status.members.iter().filter(|member| member.state == LivenessState::Down);
-            self.driver.node_state.history.record_down_count(down.count());
-        }
+        self.driver.node_state.history.record_status(&status, wall_ms());
         self.driver.status.send_replace(status);
     }
 

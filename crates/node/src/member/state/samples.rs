@@ -2,8 +2,14 @@
 
 use std::collections::VecDeque;
 
+use gossip::core::{MemberStatus, ServingState, Status};
+use gossip::liveness::LivenessState;
 use parking_lot::Mutex;
 use service::{SAMPLES_MAX, SampleView};
+
+/// The failure detector reports a member as down until its first heartbeat. For this long after that member has joined, or
+/// this node has started, that is no outage.
+const FIRST_HEARTBEAT_WAIT_MS: u64 = 5_000;
 
 /// A ring buffer of the most recent samples.
 #[derive(Debug, Default)]
@@ -25,7 +31,22 @@ impl History {
         self.samples.lock().iter().copied().collect()
     }
 
-    pub fn record_down_count(&self, count: usize) {
+    /// Records the members that are down, except for those whose first heartbeat may still arrive.
+    pub fn record_status(&self, status: &Status, now_ms: u64) {
+        if status.serving == ServingState::Starting {
+            return;
+        }
+        let own_status = status.members.iter().find(|member| member.id == status.node);
+        let started_ms = own_status.and_then(|member| member.started_ms);
+        let is_overdue = |member: &&MemberStatus| {
+            let expected_since_ms = member.joined_ms.max(started_ms).unwrap_or(0);
+            member.state == LivenessState::Down
+                && now_ms.abs_diff(expected_since_ms) >= FIRST_HEARTBEAT_WAIT_MS
+        };
+        self.record_down_count(status.members.iter().filter(is_overdue).count());
+    }
+
+    fn record_down_count(&self, count: usize) {
         let mut counts = self.down_counts.lock();
         *counts = DownCounts { current: count, peak: counts.peak.max(count) };
     }

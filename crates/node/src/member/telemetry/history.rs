@@ -23,6 +23,9 @@ pub fn spawn_sampler(node_state: &Arc<NodeState>, stop: CancellationToken) {
     tasks::spawn(async move {
         let mut previous = CumulativeCounters::default();
         while stop.run_until_cancelled(tokio::time::sleep(SAMPLE_INTERVAL)).await.is_some() {
+            if let Some(member) = node_state.member() {
+                node_state.history.record_status(&member.status.borrow(), wall_ms());
+            }
             let down_count = node_state.history.take_peak_down_count();
             let current = node_state.cumulative_counters();
             let task_state = Arc::clone(&node_state);
