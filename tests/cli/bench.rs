@@ -156,6 +156,18 @@ fn repair_benchmark_runs_on_temporary_nodes() {
     assert_dir_empty(temp_dir.path());
 }
 
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn repair_benchmark_begins_with_its_conclusion() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let output = run_bench(temp_dir.path(), &["repair", "--keys=2000", "--differ=100", "--repeat=1"]);
+    let text = output.expect_code(0).stdout_text().replace('\n', " ");
+    assert!(
+        text.starts_with("Repairing 100 of 2,000 keys took ") && text.contains("times the ideal"),
+        "{text}"
+    );
+}
+
 /// Checks that the phases of a single restart add up, and that the node received what it had missed.
 #[track_caller]
 fn assert_restart_is_accounted_for(row: &Value) {

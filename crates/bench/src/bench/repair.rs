@@ -6,6 +6,7 @@
 
 mod args;
 mod chart;
+mod conclusion;
 mod divergence;
 mod external;
 mod fixed_segments;
@@ -24,7 +25,7 @@ use self::args::build_plan;
 use self::chart::render_svg;
 use self::external::run_on_external_cluster;
 use self::local::run_on_local_cluster;
-use self::report::{emit_row, format_table};
+use self::report::{LEGEND_WIDTH, emit_row, format_table};
 use self::results::CaseResult;
 use super::nodes::BenchCluster;
 use super::{Credentials, run_until_interrupted, work_dir};
@@ -66,7 +67,9 @@ pub(crate) async fn run(
     };
     // Print the completed cases even if a later case failed.
     if !arguments.json && !arguments.csv && !rows.is_empty() {
-        output::print(format_table(Screen::stdout(), &rows))?;
+        let screen = Screen::stdout();
+        let conclusion = screen.wrap(&conclusion::describe(&rows), LEGEND_WIDTH);
+        output::print(format!("{conclusion}\n\n{}", format_table(screen, &rows)))?;
     }
     result?;
     if let Some(path) = &arguments.plot {
