@@ -52,6 +52,6 @@ impl TestAuthority {
     }
 }
 
-fn pem(label: &str, der: &[u8]) -> Vec<u8> {
+pub fn pem(label: &str, der: &[u8]) -> Vec<u8> {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der)).into_bytes()
 }

@@ -145,6 +145,9 @@ fn curl_and_commands_need_a_valid_certificate_and_a_token() {
         assert_fails(setup.cli(certificate, &["put", "k", &"x".repeat(100_000)]), 1, explanation);
     }
     node.wait_log("a client without a valid certificate was refused", 1);
+    let load = ["bench", "load", "--seconds=1", "--keys=20", "--clients=2"];
+    assert_fails(setup.cli(None, &load), 1, "requires a client certificate");
+    setup.cli(valid, &load).expect_code(0);
     assert_eq!([tls12, tls13].map(|flags| curl(valid, &flags).stdout_text()), ["v", "v"]);
     assert!(curl(valid, &[]).stdout_text().contains("problem:unauthorized"));
     let dir = setup.cluster.temp_dir();

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{DnType, KeyPair, PKCS_ECDSA_P256_SHA256, date_time_ymd};
-use test_support::authority::TestAuthority;
+use test_support::authority::{TestAuthority, pem};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use transport::certificate::{is_trusted_by, is_valid_for_host};
@@ -242,6 +242,11 @@ fn member_loads_a_certificate_that_arrives_with_its_new_ca() {
         let issuer = TestAuthority::new();
         let issued = issuer.issue(HOST, 4096);
         publish(&issuer.ca_pem(), &issued.cert, &issued.key);
+    }
+    for _ in 0..2 {
+        let self_signed = rcgen::generate_simple_self_signed([HOST.to_owned()]).unwrap();
+        let certificate = pem("CERTIFICATE", self_signed.cert.der());
+        publish(&certificate, &certificate, &pem("PRIVATE KEY", &self_signed.signing_key.serialize_der()));
     }
 }
 
