@@ -457,6 +457,8 @@ tests:
         values: 1x70
       - series: mangrove_http_problems_total{job="mangrove", instance="n1", type="too-few-copies"}
         values: 0+2x70
+      - series: mangrove_http_problems_total{job="mangrove", instance="n1", type="undecided"}
+        values: 0+2x70
       - series: mangrove_http_problems_total{job="mangrove", instance="n1", type="key-not-found"}
         values: 0+900x70
     promql_expr_test:
@@ -464,6 +466,8 @@ tests:
         eval_time: 30m
         exp_samples:
           - labels: ALERTS{alertname="MangroveQuorumsFail", alertstate="firing", severity="ticket", job="mangrove", type="too-few-copies"}
+            value: 1
+          - labels: ALERTS{alertname="MangroveQuorumsFail", alertstate="firing", severity="ticket", job="mangrove", type="undecided"}
             value: 1
 
   - name: alerts with the severity ticket

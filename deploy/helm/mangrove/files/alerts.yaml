@@ -221,7 +221,7 @@ groups:
           severity: ticket
         annotations:
           summary: "Followers are refused because of their {{ $labels.reason }}."
-          description: They keep serving the data that they have, but receive no writes until an operator intervenes.
+          description: They receive no writes until an operator intervenes. Unless their token is refused, they keep serving the data that they have.
           runbook: docs/operate/runbook.md#mangrovefollowersrefused
 
       - alert: MangroveFollowerSlotsFull
@@ -243,7 +243,7 @@ groups:
           severity: ticket
         annotations:
           summary: "The follower {{ $labels.instance }} finds no upstream."
-          description: It keeps serving the data that it has, but receives no writes. Its /readyz gives the reason.
+          description: It receives no writes. Unless its token is refused, it keeps serving the data that it has. Its /readyz gives the reason.
           runbook: docs/operate/runbook.md#mangrovefollowerblocked
 
       - alert: MangroveFollowerStale
@@ -308,13 +308,13 @@ groups:
       - alert: MangroveQuorumsFail
         expr: |
           sum by (job, type)
-            (rate(mangrove_http_problems_total{type=~"too-few-members|too-few-copies|too-few-answers"}[5m])) > 0
+            (rate(mangrove_http_problems_total{type=~"too-few-members|too-few-copies|too-few-answers|undecided|outcome-unknown"}[5m])) > 0
         for: 10m
         labels:
           severity: ticket
         annotations:
           summary: "Requests are failing with {{ $labels.type }}."
-          description: Fewer members respond in time than clients request with w= or r=. Requests without these parameters are not affected.
+          description: Fewer members respond in time than conditions, locks, and requests with w= or r= need. Plain reads and writes still succeed.
           runbook: docs/operate/runbook.md#mangrovequorumsfail
 
       # --- Disk ---
