@@ -29,7 +29,7 @@ use clap::Parser;
 use etcd_adapter::Etcd;
 use mangrove_adapter::{Mangrove, Settings};
 use nats_adapter::Nats;
-use options::Options;
+use options::{Options, WriteParameter};
 use replica_fault::ReplicaFault;
 use steps::Measurement;
 use steps::conditions::{self, Conditions};
@@ -56,7 +56,13 @@ fn main() -> ExitCode {
         let settings = Settings {
             round_trip_ms: options.round_trip_ms,
             has_slow_disk: options.fault == Some(ReplicaFault::SlowDisk),
-            is_baseline: options.baseline.as_ref() == Some(binary),
+            majority_query: match options.parameter {
+                Some(WriteParameter::Local) => "?w=1",
+                // A baseline may have another default.
+                _ if options.baseline.as_ref() == Some(binary) => "?w=quorum",
+                Some(WriteParameter::NoRead) => "?r=1",
+                None => "",
+            },
         };
         match Mangrove::for_each_engine(binary, settings) {
             Ok(found) => engines.extend(found),

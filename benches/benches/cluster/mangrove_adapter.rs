@@ -17,8 +17,8 @@ use crate::system::{Acks, Client, Durability, System, Target, request_json};
 pub struct Settings {
     pub round_trip_ms: u64,
     pub has_slow_disk: bool,
-    /// Whether the binary is another version, against which the first is compared.
-    pub is_baseline: bool,
+    /// The query of a write that waits for a majority.
+    pub majority_query: &'static str,
 }
 
 pub struct Mangrove {
@@ -49,8 +49,7 @@ impl Mangrove {
                 engine,
                 round_trip_ms: settings.round_trip_ms,
                 has_slow_disk: settings.has_slow_disk,
-                // A baseline may have another default.
-                majority_query: if settings.is_baseline { "?w=quorum" } else { "" },
+                majority_query: settings.majority_query,
             })
             .collect())
     }

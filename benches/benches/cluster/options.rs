@@ -71,6 +71,9 @@ pub struct Options {
     /// With --writes, also measure this `mangrove` executable
     #[arg(long, value_name = "FILE", requires = "writes_only")]
     pub baseline: Option<PathBuf>,
+    /// With --writes, send Mangrove's writes with this parameter instead of the default
+    #[arg(long, requires = "writes_only")]
+    pub parameter: Option<WriteParameter>,
     /// With --writes, give one replica this fault after a second
     #[arg(long, requires = "writes_only")]
     pub fault: Option<ReplicaFault>,
@@ -97,6 +100,17 @@ pub struct Options {
     quick: bool,
     #[command(flatten)]
     filter: NameFilter,
+}
+
+/// A parameter with which Mangrove's writes do less than by default.
+#[derive(Clone, Copy, ValueEnum)]
+pub enum WriteParameter {
+    /// The write does not read from a majority first
+    #[value(name = "r=1")]
+    NoRead,
+    /// The write waits for one node only
+    #[value(name = "w=1")]
+    Local,
 }
 
 /// A measurement on the cluster that has the loaded rows.

@@ -115,5 +115,8 @@ fn measure(options: &Options) -> io::Result<()> {
         notes.iter().for_each(|note| println!("{note}"));
     }
     table.print_worst_rows();
+    if let Some(path) = &options.samples {
+        std::fs::write(path, table.to_samples())?;
+    }
     run::ensure(failures == 0, format_args!("{failures} of the runs failed"))
 }

@@ -31,6 +31,9 @@ pub struct Options {
     /// Runs that proceed at the same time. More finish sooner, and add noise [default: the number of cores]
     #[arg(long, value_name = "N", value_parser = number_in::<usize>(1..=64))]
     jobs: Option<usize>,
+    /// Also write each measured value to FILE, as a line of JSON
+    #[arg(long, value_name = "FILE")]
+    pub samples: Option<PathBuf>,
     #[command(flatten)]
     filter: NameFilter,
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::json;
+
 use crate::cases::Case;
 use crate::run::Figure;
 use crate::servers::SystemId;
@@ -112,6 +114,23 @@ impl Table {
         for costs in self.0.iter().filter(|costs| costs.case == case.name) {
             costs.lines(&format!("  {}", costs.step)).iter().for_each(|line| println!("{}", line.text));
         }
+    }
+
+    /// Returns each measured value as a line of JSON.
+    pub fn to_samples(&self) -> String {
+        let mut text = String::new();
+        for StepCosts { case, step, unit, by_size } in &self.0 {
+            for (size, costs) in by_size {
+                for (system, value) in &costs.0 {
+                    let system = system.to_string();
+                    let sample = json!({
+                        "case": case, "step": step, "unit": unit, "size": size, "system": system, "value": value,
+                    });
+                    text += &format!("{sample}\n");
+                }
+            }
+        }
+        text
     }
 
     pub fn print_worst_rows(&self) {

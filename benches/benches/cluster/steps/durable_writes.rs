@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bench::bench::clients::run_clients;
 use bench::bench::stats::Samples;
+use clap::ValueEnum;
 use command::usage::CpuSample;
 use tokio::time::sleep;
 
@@ -124,8 +125,12 @@ pub fn to_samples(systems: &[(String, Vec<Run>)]) -> String {
 /// Returns the table of the named systems and their runs.
 pub fn to_text(systems: &[(String, Vec<Run>)], options: &Options) -> String {
     let fault = options.fault.map_or(String::new(), |fault| format!(" {}", fault.describe()));
+    let parameter = match options.parameter.and_then(|parameter| parameter.to_possible_value()) {
+        Some(parameter) => format!(" Mangrove's have {}.", parameter.get_name()),
+        None => String::new(),
+    };
     let mut text = format!(
-        "Writes that are durable on two of three nodes, from {} clients, {}.{fault}\n\
+        "Writes that are durable on two of three nodes, from {} clients, {}.{parameter}{fault}\n\
          Medians of {} alternating runs of {:?}, with the range in parentheses.\n\n{:32}",
         options.clients,
         options.row_source().describe(),
