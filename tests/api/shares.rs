@@ -1,5 +1,6 @@
 //! Tests that one access token cannot take all watches, streams, exports, connections or memory from the others.
 
+use std::collections::VecDeque;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -283,21 +284,43 @@ fn greedy_token_on_several_machines_leaves_memory_for_the_others() {
     let _uploads = Vec::from_iter(
         (0..80).map(|number| start_upload(setup.api, 2 + number % 4, &greedy, 1 << 20, 1 << 16)),
     );
-    let reason = "'greedy' has reached its share of this node's request memory, which is 32256 of 36864 KiB";
+    let reason = "'greedy' has reached its share of this node's request memory, which is 64512 of 73728 KiB";
     setup.cluster.nodes[0].wait_log(reason, 1);
+    let reply = sign_in(setup.redis, &greedy).0.call(&format!("SET k {}", "x".repeat(1 << 20)));
+    assert!(reply.starts_with("UNAVAILABLE") && reply.contains(reason), "{reply}");
     assert!(put(setup.api, &other, vec![0; 1 << 20]).is_success());
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn token_keeps_its_share_of_memory_under_steady_load() {
+    let setup = Setup::start(&["--body-memory-max=72MiB"]);
+    let token = setup.new_writer("steady");
+    let mut uploads = VecDeque::new();
+    for _ in 0..120 {
+        uploads.push_back(start_upload(setup.api, 1, &token, 1 << 20, (1 << 20) - 1));
+        if uploads.len() > 45 {
+            let mut upload = uploads.pop_front().unwrap();
+            upload.write_all(b"x").unwrap();
+            let status_line = BufReader::new(upload).lines().next().unwrap().unwrap();
+            assert!(status_line.starts_with("HTTP/1.0 20"), "{status_line}");
+        }
+    }
 }
 
 #[test]
 #[ignore = "slow: .ci/run slow runs it"]
 fn greedy_token_leaves_forwarded_requests_for_the_others() {
     let mut setup = Setup::start(&["--followers-max=1"]);
-    let [greedy, _other] = ["greedy", "other"].map(|name| setup.new_writer(name));
+    let [greedy, other] = ["greedy", "other"].map(|name| setup.new_writer(name));
     let follower = setup.start_follower("--requests-max=16");
     setup.cluster.nodes[0].pause();
     let _uploads = Vec::from_iter((0..8).map(|_| start_upload(follower, 1, &greedy, 1, 1)));
     let reason = "'greedy' has reached its share of this node's forwarded requests, which is 7 of 8";
     setup.cluster.nodes[1].wait_log(reason, 1);
+    // The request ends when the follower gives up on the paused member.
+    let response = put(follower, &other, Vec::new()).text();
+    assert!(!response.contains("its share") && !response.contains("Too many requests"), "{response}");
 }
 
 #[test]
@@ -322,7 +345,7 @@ fn uploads_that_were_stalled_count_towards_the_share_of_requests() {
     setup.cluster.nodes[1].pause();
     uploads.iter_mut().for_each(|upload| upload.write_all(b"x").unwrap());
     setup.cluster.nodes[0]
-        .wait_log("'greedy' has reached its share of this node's requests, which is 7 of 8", 1);
+        .wait_log("'greedy' has reached its share of this node's requests, which is 14 of 16", 1);
 }
 
 #[test]

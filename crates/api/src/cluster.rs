@@ -406,7 +406,7 @@ pub enum WarningType {
     CertificateRefused,
     /// A prefix uses at least nine tenths of its quota.
     QuotaNearlyFull,
-    /// An access token holds its whole share of the node's watches, exports or connections.
+    /// An access token holds its whole share of one of the node's resources, such as watches or connections.
     ShareReached,
 }
 

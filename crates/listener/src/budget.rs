@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use service::{Access, Resource, Service, ServiceError, ServiceHandle, ShareError, SharePermit};
+use service::{Resource, ServiceError, SharePermit, ShareShortage};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::Requester;
@@ -50,43 +50,35 @@ impl RequestLimits {
         Self { response_memory: MemoryBudget::new(Resource::ResponseMemory, bytes), ..self }
     }
 
-    pub fn requests_max(&self) -> usize {
-        self.requests_max
-    }
-
     /// Returns the number of permits in use, and the total number of permits.
     pub fn permit_usage(&self) -> (usize, usize) {
         (self.requests_max - self.permits.available_permits(), self.requests_max)
     }
-
-    /// Counts a request that has a permit towards its token's share. The first half of the permits needs no share, so that
-    /// the requests of a node with room take no lock.
-    pub async fn acquire_share<S: Service>(
-        &self,
-        service: &ServiceHandle<S>,
-        access: &Access,
-    ) -> Result<Option<SharePermit>, ServiceError> {
-        let (used, total) = self.permit_usage();
-        if used <= total / 2 {
-            return Ok(None);
-        }
-        service.acquire_share(access, Resource::Requests, || false).await
-    }
 }
 
 /// The error for a reservation that exceeds a budget, or the client's share of it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub enum BudgetExhausted {
     /// The node or the client's address has reached its limit.
     Full,
-    ShareReached(ShareError),
+    ShareReached(ShareShortage),
+}
+
+impl BudgetExhausted {
+    /// Returns the error for a request that fails for this reason.
+    pub fn refuse(self) -> ServiceError {
+        match self {
+            Self::Full => ServiceError::Overloaded,
+            Self::ShareReached(shortage) => shortage.refuse(),
+        }
+    }
 }
 
 /// A budget counts memory in *units* of this size. Each unit is one semaphore permit.
 const UNIT_BYTES: usize = 1_024;
 
-/// A memory budget shared by all requests. The requests from one address may use three quarters of it. Beyond the first half,
-/// memory also counts towards the share of the client's token.
+/// A memory budget shared by all requests. The requests from one address may use three quarters of it, and those of one token
+/// its share.
 #[derive(Debug, Clone)]
 pub struct MemoryBudget {
     resource: Resource,
@@ -141,12 +133,8 @@ impl MemoryBudget {
         if reservation.address_permit.as_mut().is_some_and(|permit| !permit.try_grow(additional_units)) {
             return Err(BudgetExhausted::Full);
         }
-        if self.available_units.available_permits() < self.total_units / 2
-            && let Err(error) = reservation.requester.charge_token(
-                &mut reservation.share_permit,
-                self.resource,
-                additional_units,
-            )
+        if let Err(error) =
+            reservation.requester.charge_token(&mut reservation.share_permit, self.resource, additional_units)
         {
             if let Some(permit) = &mut reservation.address_permit {
                 permit.shrink(additional_units);
@@ -246,7 +234,7 @@ mod tests {
         let budget = MemoryBudget::new(Resource::RequestMemory, 8 * UNIT_BYTES);
         let reserve = |client_ip: Option<u8>, units: usize| {
             let address = client_ip.map(|last_octet| [10, 0, 0, last_octet].into());
-            let mut reservation = budget.empty_reservation(Requester { address, connection: None });
+            let mut reservation = budget.empty_reservation(Requester::with_token(address, None));
             budget.grow(&mut reservation, units * UNIT_BYTES).map(|()| reservation)
         };
         let mut reservation = reserve(None, 1).unwrap();

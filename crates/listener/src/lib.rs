@@ -9,6 +9,7 @@ mod budget;
 mod connections;
 mod drain;
 mod log_throttle;
+mod requester;
 mod shares;
 mod socket;
 mod tls;
@@ -19,6 +20,7 @@ pub use budget::{BudgetExhausted, BudgetReservation, MemoryBudget, RequestLimits
 pub use connections::{ActiveRequest, ConnectionActivity};
 pub use drain::{ClientDrain, DrainGuard};
 pub use log_throttle::LogThrottle;
-pub use shares::{ConnectionShare, Requester};
+pub use requester::Requester;
+pub use shares::ConnectionShare;
 pub use socket::ClientSocket;
 pub use tls::TlsConfig;

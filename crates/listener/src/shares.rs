@@ -10,10 +10,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use service::{Access, Resource, Service, ServiceError, ServiceHandle, ShareError, SharePermit, TokenShares};
+use service::{Access, Resource, Service, ServiceError, ServiceHandle, SharePermit};
 
 use crate::ConnectionActivity;
 use crate::budget::client_network;
+use crate::requester::{CurrentToken, Requester};
 
 /// The connections that count towards a share.
 pub(crate) struct TokenConnections {
@@ -57,34 +58,6 @@ impl TokenConnections {
     }
 }
 
-/// The client to which a request's use of the node is charged.
-#[derive(Clone, Default)]
-pub struct Requester {
-    pub address: Option<IpAddr>,
-    /// `None` if the request has no connection of its own.
-    pub connection: Option<Arc<ConnectionShare>>,
-}
-
-impl Requester {
-    /// Adds units to `permit`, which is created if necessary. A client without a token needs none.
-    pub fn charge_token(
-        &self,
-        permit: &mut Option<SharePermit>,
-        resource: Resource,
-        units: usize,
-    ) -> Result<(), ShareError> {
-        if permit.is_none()
-            && let Some(connection) = &self.connection
-        {
-            *permit = connection.empty_permit(resource);
-        }
-        match permit {
-            Some(permit) => permit.try_grow(units),
-            None => Ok(()),
-        }
-    }
-}
-
 /// One connection's part of a token's share. It is released on drop.
 pub struct ConnectionShare {
     table: Arc<TokenConnections>,
@@ -92,7 +65,7 @@ pub struct ConnectionShare {
     network: IpAddr,
     activity: Arc<ConnectionActivity>,
     /// A copy of the table's entry, so that a request locks nothing that other connections use.
-    token: Mutex<Option<TokenShares>>,
+    token: CurrentToken,
     is_refused: AtomicBool,
 }
 
@@ -107,7 +80,7 @@ impl ConnectionShare {
             id: table.next_id.fetch_add(1, Ordering::Relaxed),
             network: client_network(address),
             activity,
-            token: Mutex::default(),
+            token: Arc::default(),
             is_refused: AtomicBool::new(false),
         })
     }
@@ -134,9 +107,9 @@ impl ConnectionShare {
         self.is_refused.load(Ordering::Relaxed)
     }
 
-    /// Returns a permit for zero units of the token that used the connection last, if there is one.
-    fn empty_permit(&self, resource: Resource) -> Option<SharePermit> {
-        Some(self.token.lock().clone()?.empty_permit(resource))
+    /// Returns the client that uses this connection from `address`, with whichever token it has at the time.
+    pub fn requester(&self, address: IpAddr) -> Requester {
+        Requester { address: Some(address), token: Some(Arc::clone(&self.token)) }
     }
 
     async fn change_token<S: Service>(

@@ -37,7 +37,7 @@ pub(crate) async fn serve<S: Service>(connection: Connection, server: Arc<Server
     }
     socket.enable_keepalive(KEEPALIVE_TIME);
     let _counted = server.options.metrics.open_connection();
-    let session = Session::new(server, address, Some(share));
+    let session = Session::new(server, address, share);
     let input_timeout = options.header_timeout;
     let Some(tls) = options.tls.clone() else {
         return Client::new(socket, session).run(&activity, close_signal, input_timeout).await;

@@ -163,7 +163,7 @@ impl From<BudgetExhausted> for CommandError {
     fn from(error: BudgetExhausted) -> Self {
         match error {
             BudgetExhausted::Full => Self::overloaded(),
-            BudgetExhausted::ShareReached(error) => ServiceError::from(error).into(),
+            BudgetExhausted::ShareReached(shortage) => shortage.refuse().into(),
         }
     }
 }

@@ -14,7 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use listener::{BudgetExhausted, ConnectionShare, Requester};
 use model::HowMany;
-use service::{Access, Service, ServiceError, SharePermit};
+use service::{Access, Resource, Service, ServiceError, SharePermit};
 use tokio::sync::OwnedSemaphorePermit;
 
 pub use self::executor::executor;
@@ -47,6 +47,8 @@ const UNAUTHENTICATED_LIMITS: Limits =
 pub(crate) struct Session<S> {
     server: Arc<Server<S>>,
     address: SocketAddr,
+    /// `None` if the session has no connection of its own.
+    share: Option<Arc<ConnectionShare>>,
     requester: Requester,
     id: i64,
     name: Option<Bytes>,
@@ -69,6 +71,8 @@ pub(crate) struct Session<S> {
     write_report: Option<WriteReport>,
     subscriptions: Subscriptions,
     input_memory: MemoryCharge,
+    /// Why the input last found no memory, for the reply to the command that was skipped.
+    input_shortage: BudgetExhausted,
     pub output: Output,
     /// Whether the connection closes once its output is sent.
     pub is_closing: bool,
@@ -82,12 +86,17 @@ pub(crate) struct Pipeline {
 }
 
 impl<S: Service> Session<S> {
-    pub fn new(server: Arc<Server<S>>, address: SocketAddr, share: Option<Arc<ConnectionShare>>) -> Self {
+    pub fn new(server: Arc<Server<S>>, address: SocketAddr, share: Arc<ConnectionShare>) -> Self {
+        let requester = share.requester(address.ip());
+        Self { share: Some(share), ..Self::without_connection(server, address, requester) }
+    }
+
+    fn without_connection(server: Arc<Server<S>>, address: SocketAddr, requester: Requester) -> Self {
         let (service, limits) = (&server.service, &server.options.limits);
-        let requester = Requester { address: Some(address.ip()), connection: share };
         let output_memory = MemoryCharge::new(&limits.response_memory, requester.clone());
         Self {
             address,
+            share: None,
             id: server.last_client_id.fetch_add(1, Ordering::Relaxed) + 1,
             name: None,
             database: Database::zero(&server.options.db0_prefix),
@@ -103,6 +112,7 @@ impl<S: Service> Session<S> {
             write_report: None,
             subscriptions: Subscriptions::default(),
             input_memory: MemoryCharge::new(&limits.request_memory, requester.clone()),
+            input_shortage: BudgetExhausted::Full,
             output: Output::new(output_memory, Arc::clone(&server.options.metrics)),
             is_closing: false,
             requester,
@@ -120,8 +130,8 @@ impl<S: Service> Session<S> {
 
     /// Charges the open transaction and an unfinished command of this size to the memory budget.
     pub fn charge_input(&mut self, command_bytes: usize) -> Result<(), BudgetExhausted> {
-        self.input_memory
-            .set(command_bytes + self.transaction.as_ref().map_or(0, |transaction| transaction.bytes))
+        let bytes = command_bytes + self.transaction.as_ref().map_or(0, |transaction| transaction.bytes);
+        self.input_memory.set(bytes).inspect_err(|error| self.input_shortage = error.clone())
     }
 
     /// Returns an empty charge to the budget for requests.
@@ -164,7 +174,7 @@ impl<S: Service> Session<S> {
             self.access = self.current_access().await;
         }
         if let Ok(access) = &self.access {
-            pipeline._share = self.server.options.limits.acquire_share(&self.server.service, access).await?;
+            pipeline._share = self.server.service.acquire_share(access, Resource::Requests, || false).await?;
         }
         pipeline._permit = Some(permit);
         Ok(())
@@ -344,7 +354,7 @@ impl<S: Service> Session<S> {
                     .into()
             }
             (_, Skipped::RequestTooLong) => request_too_long(),
-            (_, Skipped::OutOfMemory) => CommandError::overloaded(),
+            (_, Skipped::OutOfMemory) => self.input_shortage.clone().into(),
         }
     }
 
@@ -419,7 +429,7 @@ impl<S: Service> Session<S> {
         if self.server.service.requires_access_token() {
             let access_token = String::from_utf8_lossy(&password).trim().to_owned();
             let access = self.server.service.authenticate(&access_token).await?;
-            if let Some(share) = &self.requester.connection {
+            if let Some(share) = &self.share {
                 share.claim(&self.server.service, &access).await.inspect_err(|_| self.is_closing = true)?;
             }
             self.access = Ok(access.with_address(Some(self.address)));

@@ -7,7 +7,6 @@ use api::{KeyRange, Show};
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::Response;
-use listener::Requester;
 use model::Key;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -47,8 +46,7 @@ pub(crate) async fn prometheus<S: Service>(
     let prefix = check_key_length("prefix", query.take("prefix"))?.unwrap_or_default();
     let as_of = app.follower_as_of().for_prefix(&app, &prefix);
     let budget = &app.options.limits.response_memory;
-    let mut reservation =
-        budget.empty_reservation(Requester { address: None, ..ClientInfo::requester(&parts) });
+    let mut reservation = budget.empty_reservation(ClientInfo::requester(&parts).without_address());
     let (mut body, mut start) = (b"[".to_vec(), Some(prefix.clone()));
     let mut read_bytes = 0;
     let mut skipped_count = 0_u64;

@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::unfold;
-use listener::{BudgetReservation, MemoryBudget, Requester};
+use listener::{BudgetExhausted, BudgetReservation, MemoryBudget, Requester};
 use model::Key;
 use service::{
     Access, ListPage, ListRequest, Permission, RangeDeleteRequest, Service, ServiceError, ServiceHandle,
@@ -378,13 +378,15 @@ impl StreamedListing {
         deadline: Instant,
     ) -> Result<BudgetReservation, ServiceError> {
         let mut reservation = self.budget.empty_reservation(self.requester.clone());
+        let mut exhausted = BudgetExhausted::Full;
         while Instant::now() < deadline {
             sleep(MEMORY_RETRY_INTERVAL).await;
-            if self.budget.grow(&mut reservation, bytes).is_ok() {
-                return Ok(reservation);
+            match self.budget.grow(&mut reservation, bytes) {
+                Ok(()) => return Ok(reservation),
+                Err(error) => exhausted = error,
             }
         }
-        Err(ServiceError::Overloaded)
+        Err(exhausted.refuse())
     }
 
     async fn send_pages<S: Service>(

@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody};
 use bytes::{Bytes, BytesMut};
 use listener::Requester;
-use service::{Resource, ServiceError, SharePermit};
+use service::{Resource, SharePermit, ShareShortage};
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -56,8 +56,6 @@ struct RequestPermit {
     acquired: Option<OwnedSemaphorePermit>,
     /// The request's part of its token's share, which is released together with the permit.
     share: Option<SharePermit>,
-    /// The number of all permits.
-    requests_max: usize,
     /// The semaphore from which to reacquire the permit. It is set only while the permit is released.
     reacquire_from: Option<Arc<Semaphore>>,
 }
@@ -91,15 +89,9 @@ impl SharedBody {
     }
 
     /// Stores the request's permit in the body, which keeps it until the response is ready.
-    pub fn attach_permit(
-        &mut self,
-        permit: OwnedSemaphorePermit,
-        share: Option<SharePermit>,
-        requests_max: usize,
-    ) {
+    pub fn attach_permit(&mut self, permit: OwnedSemaphorePermit, share: Option<SharePermit>) {
         if let Some(body) = Arc::get_mut(&mut self.0) {
-            body.get_mut().permit =
-                RequestPermit { acquired: Some(permit), share, requests_max, reacquire_from: None };
+            body.get_mut().permit = RequestPermit { acquired: Some(permit), share, reacquire_from: None };
         }
     }
 
@@ -234,9 +226,7 @@ impl RequestPermit {
         let Some(semaphore) = self.reacquire_from.take() else { return Ok(()) };
         let permit = timeout(PERMIT_REACQUIRE_TIMEOUT, semaphore.acquire_owned()).await;
         let permit = permit.ok().and_then(Result::ok).ok_or_else(overloaded)?;
-        if self.requests_max - permit.semaphore().available_permits() > self.requests_max / 2 {
-            requester.charge_token(&mut self.share, Resource::Requests, 1).map_err(ServiceError::from)?;
-        }
+        requester.charge_token(&mut self.share, Resource::Requests, 1).map_err(ShareShortage::refuse)?;
         self.acquired = Some(permit);
         Ok(())
     }

@@ -34,7 +34,7 @@ impl ClientInfo {
 
     pub fn requester(parts: &Parts) -> Requester {
         let Some(client) = parts.extensions.get::<ClientInfo>() else { return Requester::default() };
-        Requester { address: Some(client.address.ip()), connection: Some(Arc::clone(&client.share)) }
+        client.share.requester(client.address.ip())
     }
 
     /// Rejects the request if its connection exceeds the per-address limit.

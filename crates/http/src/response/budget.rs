@@ -9,16 +9,12 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use listener::{BudgetExhausted, BudgetReservation, MemoryBudget, Requester};
-use service::ServiceError;
 
-use crate::problem::{Problem, overloaded};
+use crate::problem::Problem;
 
 impl From<BudgetExhausted> for Problem {
     fn from(error: BudgetExhausted) -> Self {
-        match error {
-            BudgetExhausted::Full => overloaded(),
-            BudgetExhausted::ShareReached(error) => ServiceError::from(error).into(),
-        }
+        error.refuse().into()
     }
 }
 

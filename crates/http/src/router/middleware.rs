@@ -17,7 +17,7 @@ use axum::response::Response;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use listener::LogThrottle;
-use service::{Service, ServiceHandle, TracedRequest};
+use service::{Resource, Service, ServiceHandle, TracedRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::dashboard;
@@ -130,7 +130,7 @@ async fn admit_and_run<S: Service>(
         client.share.claim(&app.service, &access).await?;
     }
     let mut share = if needs_request_permit {
-        app.options.limits.acquire_share(&app.service, &access).await?
+        app.service.acquire_share(&access, Resource::Requests, || false).await?
     } else {
         None
     };
@@ -140,7 +140,7 @@ async fn admit_and_run<S: Service>(
         && let Some(body) = body
         && let Some(permit) = permit.take()
     {
-        body.attach_permit(permit, share.take(), app.options.limits.requests_max());
+        body.attach_permit(permit, share.take());
     }
     let audit_guard = AuditGuard::start(route.auth, &parts, &access, &app.audit_log);
     let is_get = parts.method == Method::GET;

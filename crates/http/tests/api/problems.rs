@@ -286,12 +286,12 @@ async fn rejects_requests_over_concurrency_limit() {
 async fn greedy_token_leaves_requests_for_the_others() {
     let fake = Arc::new(FakeService::default());
     let service = ServiceHandle::new(Arc::clone(&fake), AccessPolicy::RequireAccessToken)
-        .with_share_limits(ShareLimits { requests: 8, ..ShareLimits::UNLIMITED });
+        .with_share_limits(ShareLimits { requests: 16, ..ShareLimits::UNLIMITED });
     let options = RouterOptions { limits: RequestLimits::new(16, usize::MAX), ..RouterOptions::default() };
     let api = TestApi { fake, router: http_api::router(service, options) };
     api.fake.inject_failure(InjectedFailure::Hang);
     let read = || Box::pin(api.call_as("web", "GET", "/v1/kv/app/a", ""));
-    let mut hanging_requests = Vec::from_iter((0..15).map(|_| read()));
+    let mut hanging_requests = Vec::from_iter((0..14).map(|_| read()));
     for request in &mut hanging_requests {
         assert!(poll_immediate(request).await.is_none());
     }
@@ -299,7 +299,10 @@ async fn greedy_token_leaves_requests_for_the_others() {
     let refusal = read().await;
     refusal.assert_problem(503, "overloaded");
     assert!(
-        refusal.json()["detail"].as_str().unwrap().contains("share of this node's requests, which is 7 of 8")
+        refusal.json()["detail"]
+            .as_str()
+            .unwrap()
+            .contains("share of this node's requests, which is 14 of 16")
     );
     assert_eq!(api.call_as("root", "GET", "/v1/kv/app/a", "").await.status, 404);
     drop(hanging_requests);

@@ -70,12 +70,12 @@ pub fn spawn_server<S: Service>(
     draining: &CancellationToken,
 ) -> JoinHandle<()> {
     let limits = connection_limits::from_settings(settings);
-    let half_in_kib = |bytes| usize::try_from(bytes / 2 / 1_024).unwrap_or(usize::MAX);
+    let to_kib = |bytes| usize::try_from(bytes / 1_024).unwrap_or(usize::MAX);
     let share_limits = ShareLimits {
-        requests: settings.requests_max.div_ceil(2),
+        requests: settings.requests_max,
         forwards: forwards_max(settings.requests_max),
-        request_kib: half_in_kib(settings.body_memory_max),
-        response_kib: half_in_kib(settings.response_memory_max),
+        request_kib: to_kib(settings.body_memory_max),
+        response_kib: to_kib(settings.response_memory_max),
         watches: limits.watches,
         streams: http_api::STREAMS_MAX,
         exports: CONCURRENT_EXPORTS_MAX - 1,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use listener::{BudgetExhausted, Requester};
 use service::{Access, Readiness, RedisExecutor, Service, ServiceError, ServiceHandle};
 
 use super::{REQUEST_BYTES_MAX, Session, UNAUTHENTICATED_LIMITS, request_bytes, transaction_aborted};
@@ -102,11 +103,13 @@ impl<S: Service> Executor<S> {
             refusal_log: Arc::clone(&self.0.refusal_log),
             ..Server::new(self.0.service.clone(), options)
         };
+        let token = access.name().map(|name| server.service.token_shares(name));
+        let requester = Requester::with_token(Some(follower.ip()), token);
         let mut session = Session {
             database,
             access: Ok(access),
             write_report: Some(WriteReport::default()),
-            ..Session::new(Arc::new(server), follower, None)
+            ..Session::without_connection(Arc::new(server), follower, requester)
         };
         session.output.protocol = Protocol::Resp3;
         Some((mode, session))
@@ -130,7 +133,7 @@ impl<S: Service> Session<S> {
                 }
                 requests.push(request);
             }
-            self.charge_input(bytes + parser.buffered_bytes()).map_err(|_| ServiceError::Overloaded)?;
+            self.charge_input(bytes + parser.buffered_bytes()).map_err(BudgetExhausted::refuse)?;
         }
         Ok((!parser.is_inside_request()).then_some(requests))
     }

@@ -7,6 +7,7 @@
 mod refusals;
 
 use std::collections::HashMap;
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -19,11 +20,11 @@ use crate::{ServiceError, Warning};
 /// Something that a node has only a limited number of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Resource {
-    /// The concurrent requests beyond half of the node's limit.
+    /// Concurrent requests, and pipelines of the Redis port.
     Requests,
     /// The requests for which a follower waits for a member.
     Forwards,
-    /// The KiB of requests, and those of responses, beyond half of their budget.
+    /// The memory for requests, and that for large responses, in KiB.
     RequestMemory,
     ResponseMemory,
     /// Watches, long polls and Redis subscriptions.
@@ -220,6 +221,27 @@ impl TokenShares {
     }
 }
 
+/// A permit could not grow. This is no refusal yet, because the caller may wait or do less instead.
+#[derive(Clone)]
+pub struct ShareShortage {
+    shares: Arc<Shares>,
+    error: ShareError,
+}
+
+impl ShareShortage {
+    /// Records a refusal for the log, the warnings and the metrics, and returns the client's error.
+    pub fn refuse(self) -> ServiceError {
+        self.shares.record_refusal(&self.error);
+        self.error.into()
+    }
+}
+
+impl fmt::Debug for ShareShortage {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.error.fmt(formatter)
+    }
+}
+
 /// Units of a resource, which count towards a token's share until the permit is dropped.
 pub struct SharePermit {
     shares: Arc<Shares>,
@@ -230,7 +252,7 @@ pub struct SharePermit {
 
 impl SharePermit {
     /// Adds a positive number of units. A token's sole permit may exceed the share, so that one large request can succeed.
-    pub fn try_grow(&mut self, units: usize) -> Result<(), ShareError> {
+    pub fn try_grow(&mut self, units: usize) -> Result<(), ShareShortage> {
         let resource = self.resource;
         let limit = self.shares.limits.of(resource);
         let mut all_holdings = self.shares.holdings.lock();
@@ -238,11 +260,8 @@ impl SharePermit {
         let held = holdings.held_by(&self.token);
         let share = holdings.share_of(&self.token, limit);
         if held > self.units && held + units > share {
-            // `Shares::warnings` takes the two locks in the opposite order.
-            drop(all_holdings);
             let error = ShareError { token: Arc::clone(&self.token), resource, share, limit };
-            self.shares.record_refusal(&error);
-            return Err(error);
+            return Err(ShareShortage { shares: Arc::clone(&self.shares), error });
         }
         holdings.add(&self.token, units);
         self.units += units;
