@@ -66,6 +66,8 @@ gossip::define_rules! {
     NewScopeFillsNewStore(F30) = "a follower whose scope has changed fills a new store",
     /// Followers would otherwise be stranded if a majority is lost before its latest GC bounds have reached the other members.
     MemberServesHigherBounds(F31) = "a member serves a child with higher GC bounds if its own data and clock have reached them",
+    /// A restored member would otherwise resurrect a value whose tombstone the follower has removed.
+    HigherBoundsNeedData(F32) = "a member states no watermark up to which it may lack writes",
 }
 
 impl Rule {

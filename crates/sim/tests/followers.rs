@@ -22,6 +22,7 @@ fn check_of(rule: Rule) -> &'static str {
         | Rule::FramesCarryBounds
         | Rule::MergeUnseenWrites
         | Rule::RestartEmptyAfterLoss
+        | Rule::HigherBoundsNeedData
         | Rule::HorizonOnlyFromUpstream => "monotonic",
         Rule::ReplaceSeenEntries => "converged",
         Rule::MergeCoversWatermark

@@ -102,6 +102,6 @@ mod tests {
             fleet::Rules::default().without(fleet::Rule::RecheckTokens),
         );
         assert_eq!(rules_without(&disabled), expected);
-        assert!("F32".parse::<Hazard>().is_err_and(|error| error.contains("F1 to F31")));
+        assert!("F33".parse::<Hazard>().is_err_and(|error| error.contains("F1 to F32")));
     }
 }

@@ -66,8 +66,11 @@ impl Source {
         }
         let own_status = status.members.iter().find(|member| member.id == status.node);
         let bounds = Bounds { watermark: status.gc.watermark, horizon: status.gc.horizon };
+        let wall_time = Hlc::new(now.wall_ms, 0);
+        let complete_until =
+            if rules.is_enabled(Rule::HigherBoundsNeedData) { status.gc.complete_until } else { wall_time };
         let child_bounds_max = if rules.is_enabled(Rule::MemberServesHigherBounds) {
-            bounds.union(Bounds { watermark: status.gc.complete_until, horizon: Hlc::new(now.wall_ms, 0) })
+            bounds.union(Bounds { watermark: complete_until, horizon: wall_time })
         } else {
             bounds
         };

@@ -1,21 +1,31 @@
-//! The scenario in which a follower moves to the last running member.
+//! Scenarios in which a follower moves to the last running member.
 
 use follow::Follower;
 
 use super::{KEY, LEAF, with_fleet};
 use crate::checks::Violation;
 use crate::client::key;
+use crate::fault::Fault;
 use crate::fleet::{Node, Rule};
 use crate::scenarios::{Scenario, h, partition, secs};
 use crate::world::World;
 
-pub(super) const SCENARIOS: &[Scenario<Rule>] = &[Scenario {
-    rule: Rule::MemberServesHigherBounds,
-    description: "Two of three members are cut off after a follower has received their new watermark, and before the \
+pub(super) const SCENARIOS: &[Scenario<Rule>] = &[
+    Scenario {
+        rule: Rule::MemberServesHigherBounds,
+        description: "Two of three members are cut off after a follower has received their new watermark, and before the \
                   third member has. The follower moves to that member.",
-    configure: with_fleet,
-    script: follower_ahead_of_last_member,
-}];
+        configure: with_fleet,
+        script: follower_ahead_of_last_member,
+    },
+    Scenario {
+        rule: Rule::HigherBoundsNeedData,
+        description: "A follower has removed a tombstone. It then asks a member that is cut off, and was restored to before \
+                  the delete.",
+        configure: with_fleet,
+        script: restored_last_member,
+    },
+];
 
 /// The number of writes after which the first member must once have raised its watermark before the third.
 const WRITES_MAX: usize = 20;
@@ -52,4 +62,20 @@ fn cut_off_majority(world: &mut World) -> Result<(), Violation> {
     }
     let reason = "the leaf has not received the delete of the member that it reaches".to_owned();
     Err(Violation { check: "stranded", reason, at: world.now(), step: world.stats().steps })
+}
+
+fn restored_last_member(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    world.put_below_watermark()?;
+    world.add_leaf()?;
+    world.inject(&Fault::BackUp { host: h(3) });
+    world.delete_and_purge()?;
+    world.run_for(secs(5))?;
+    world.inject(&partition(&[3], secs(600)));
+    world.inject(&Fault::Restore { host: h(3), downtime: secs(1) });
+    world.run_for(secs(2))?;
+    world.wait_until_serving(&[h(3)])?;
+    world.move_leaf_to(Node::Member(h(3)))?;
+    world.run_for(secs(15))?;
+    world.expect_values_at_leaf(0)
 }

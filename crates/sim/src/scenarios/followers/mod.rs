@@ -5,7 +5,7 @@
 //! | `rounds` | applying an upstream's rounds, and the claims that a follower makes (F1 to F14) |
 //! | `operation` | clocks, watches, resets, limits and tokens (F15 to F22) |
 //! | `scopes` | scoped followers (F23 to F30) |
-//! | `lost_majority` | the last running member (F31) |
+//! | `lost_majority` | the last running member (F31 and F32) |
 
 mod lost_majority;
 mod operation;
