@@ -1,5 +1,7 @@
 //! Tests a cluster that mixes this version with the previous release, whose binary it needs.
 
+mod upgrade_steps;
+
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
