@@ -126,7 +126,11 @@ pub fn to_samples(systems: &[(String, Vec<Run>)]) -> String {
 pub fn to_text(systems: &[(String, Vec<Run>)], options: &Options) -> String {
     let fault = options.fault.map_or(String::new(), |fault| format!(" {}", fault.describe()));
     let parameter = match options.parameter.and_then(|parameter| parameter.to_possible_value()) {
-        Some(parameter) => format!(" Mangrove's have {}.", parameter.get_name()),
+        Some(parameter) => format!(
+            " Mangrove instead gets {}: {}.",
+            parameter.get_name(),
+            parameter.get_help().cloned().unwrap_or_default()
+        ),
         None => String::new(),
     };
     let mut text = format!(
