@@ -104,7 +104,7 @@ define_settings! {
         redis_db0_prefix: Option<String> {
             summary: "The key prefix of Redis database 0",
             details: "With a prefix, an application that clears database 0 cannot delete other keys. Use the same \
-                prefix on all nodes. Existing keys do not move.",
+                prefix on all members. Existing keys do not move.",
             syntax: REDIS_PREFIX,
             expected: "up to 256 letters, digits and -_./: that end with / or : and do not overlap redis/1/ to \
                 redis/15/, like redis/0/",

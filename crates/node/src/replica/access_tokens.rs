@@ -4,7 +4,7 @@
 //! data. Revocation is a delete, and expiry is a TTL. A separate table of tokens would need its own gossip,
 //! repair and tombstones.
 //!
-//! If both sides of a partition create a token with the same name, the two become siblings. Both are valid,
+//! If two members create a token with the same name concurrently, the two become siblings. Both are valid,
 //! and revoking the name revokes both.
 
 use api::FollowRight;
