@@ -182,3 +182,48 @@ fn application_learns_that_its_follower_is_offline_from_the_first_write_on() {
     cluster.nodes[index].wait_log("cannot follow", 1);
     assert_offline(&["not-ready"]);
 }
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn follower_abandons_the_silent_seeds_of_a_lost_zone() {
+    let cluster = start_cluster();
+    let follower = cluster.api(3);
+    follower.put("k", "before");
+    let seed = seed_in_use(&cluster);
+    // The seed that the follower tries next is silent too.
+    for index in [seed, (seed + 1) % 3] {
+        cluster.nodes[index].pause();
+    }
+    // The follower sends nothing to a seed that it already suspects, so this write may succeed.
+    let response = follower.send(Method::PUT, "/v1/kv/k", &[], "during").unwrap();
+    assert!(
+        response.is_success() || response.text().contains("has stopped responding"),
+        "{}",
+        response.text()
+    );
+    follower.put("k", "after");
+    assert_eq!(cluster.api((seed + 2) % 3).get("k").text(), "after");
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn follower_passes_over_a_seed_with_a_full_disk() {
+    let mut cluster = start_cluster();
+    let fill_disk = |cluster: &mut Cluster, index: usize| {
+        cluster.nodes[index].stop();
+        cluster.nodes[index].flags.push("--disk-kept-free=1000000GiB".to_owned());
+        cluster.nodes[index].start_and_wait();
+    };
+    let write = |cluster: &Cluster| cluster.api(3).send(Method::PUT, "/v1/kv/k?w=1", &[], "v").unwrap();
+    fill_disk(&mut cluster, 0);
+    fill_disk(&mut cluster, 1);
+    // A follower starts with a random seed.
+    for _ in 0..5 {
+        cluster.nodes[3].stop();
+        cluster.nodes[3].start_and_wait();
+        let response = write(&cluster);
+        assert!(response.is_success(), "{}", response.text());
+    }
+    fill_disk(&mut cluster, 2);
+    assert_eq!(write(&cluster).status, 507);
+}

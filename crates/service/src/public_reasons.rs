@@ -36,6 +36,10 @@ pub const FOLLOWER_OFFLINE_REASON: &str = "This follower cannot reach a member t
 pub const FOLLOWER_CUT_OFF_REASON: &str = "This follower went offline while it was forwarding the request to a member, so a \
     write may have been stored.";
 
+/// The reason of a follower that has stopped waiting for one seed, while others answer.
+pub const FOLLOWER_SILENT_SEED_REASON: &str = "The member to which this follower forwarded the request has stopped \
+    responding, so a write may have been stored. Further requests go to another member.";
+
 /// The reason of a follower that has no permit for another forwarded request.
 pub const FOLLOWER_BUSY_REASON: &str = "Too many requests at this follower are waiting for a member.";
 
@@ -49,6 +53,7 @@ pub fn public_reason(detail: &str) -> Option<&'static str> {
         FOLLOWER_REVOKED_REASON,
         FOLLOWER_OFFLINE_REASON,
         FOLLOWER_CUT_OFF_REASON,
+        FOLLOWER_SILENT_SEED_REASON,
         FOLLOWER_BUSY_REASON,
     ]
     .into_iter()

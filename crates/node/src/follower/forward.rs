@@ -13,15 +13,17 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use requests::reads::ReadPlan;
 use service::{
-    ExpectedState, FOLLOWER_BUSY_REASON, FOLLOWER_CUT_OFF_REASON, FOLLOWER_OFFLINE_REASON, ForwardedRequest,
-    ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER, ListRequest, ServiceError,
+    ExpectedState, FOLLOWER_BUSY_REASON, FOLLOWER_CUT_OFF_REASON, FOLLOWER_OFFLINE_REASON,
+    FOLLOWER_SILENT_SEED_REASON, ForwardedRequest, ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER,
+    ListRequest, ServiceError,
 };
 use settings::Consistency;
 use tokio::sync::Semaphore;
 
-use super::outage::Outage;
+use super::outage::{Outage, overdue_after};
 use super::seed_client::SeedClient;
-use super::seeds::{RESPONSE_BYTES_MAX, Seeds, SendError, reports_cut_off};
+use super::seeds::{NO_RESPONSE, RESPONSE_BYTES_MAX, Seeds, SendError, reports_cut_off};
+use super::silence::SilentSeeds;
 use super::state::{FollowerState, Serving};
 use crate::host::memory_pool::MemoryPool;
 use crate::host::ports::forwards_max;
@@ -35,6 +37,7 @@ const SILENT_SEEDS: &str = "none of them answers";
 pub struct SeedForwarder {
     pub(super) seeds: Arc<Seeds>,
     pub(super) outage: Arc<Outage>,
+    pub(super) silent_seeds: Arc<SilentSeeds>,
     state: Arc<FollowerState>,
     /// Limits the pending requests, so that a seed that hangs does not take the permits of local reads.
     permits: Semaphore,
@@ -53,6 +56,7 @@ impl SeedForwarder {
         Self {
             seeds: Seeds::new(client, state.seeds.clone(), memory),
             outage: Arc::default(),
+            silent_seeds: Arc::default(),
             state,
             permits,
             consistency,
@@ -75,7 +79,12 @@ impl SeedForwarder {
             .try_acquire()
             .map_err(|_| ServiceError::NotReady { reason: FOLLOWER_BUSY_REASON.into() })?;
         self.seeds.start_request();
-        let probe = |index| Arc::clone(&self.seeds).probe_for_move(index).boxed();
+        let probe = |index| {
+            if self.silent_seeds.contains(index) {
+                return std::future::ready(false).boxed();
+            }
+            Arc::clone(&self.seeds).probe_for_move(index).boxed()
+        };
         let plan = Plan { probe: Some(&probe), hedge_delay: None, failures_max: ATTEMPTS_MAX };
         let finish = |Attempt { index, .. }, result| {
             let verdict = judge(&request, &self.seeds.urls.get(index).unwrap_or_default(), result);
@@ -107,11 +116,24 @@ impl SeedForwarder {
         request: &ForwardedRequest,
         is_in_flight: &AtomicBool,
     ) -> Result<Option<ForwardedResponse>, SendError> {
-        if self.seeds.verify(index).await? && requires_majority {
+        let unsent = || SendError::Unsent(NO_RESPONSE.into());
+        if self.silent_seeds.contains(index) {
+            return Err(unsent());
+        }
+        let is_cut_off = tokio::select! {
+            biased;
+            result = self.seeds.verify(index) => result?,
+            () = self.silent_seeds.wait_for(index, overdue_after(0)) => return Err(unsent()),
+        };
+        if is_cut_off && requires_majority {
             return Ok(None);
         }
         is_in_flight.store(true, Ordering::Relaxed);
-        let result = self.seeds.send(index, request, requires_majority).await;
+        let result = tokio::select! {
+            biased;
+            result = self.seeds.send(index, request, requires_majority) => result,
+            () = self.silent_seeds.wait_for(index, overdue_after(request.body.len())) => Err(SendError::Abandoned),
+        };
         is_in_flight.store(false, Ordering::Relaxed);
         Ok(Some(result?).filter(|response| !(requires_majority && reports_cut_off(response))))
     }
@@ -149,17 +171,17 @@ impl Forwarder for SeedForwarder {
 enum Refusal {
     /// The seed cannot serve requests, for this reason.
     Unavailable(String),
-    /// The seed has found no majority for this request.
-    Undecided(ForwardedResponse),
+    /// The seed has found no majority for this request, or has no disk space for it.
+    Declined(ForwardedResponse),
 }
 
-/// Returns the result of a request that every seed has refused. `undecided` is relayed, because it tells the client more.
+/// Returns the result of a request that every seed has refused. A seed's own response is relayed, because it tells the client more.
 fn combine_refusals(refusals: Vec<Refusal>) -> Result<ForwardedResponse, ServiceError> {
     let mut reasons = Vec::new();
     for refusal in refusals {
         match refusal {
             Refusal::Unavailable(reason) => reasons.push(reason),
-            Refusal::Undecided(response) => return Ok(response),
+            Refusal::Declined(response) => return Ok(response),
         }
     }
     Err(offline_error(&reasons.join("; ")))
@@ -184,10 +206,12 @@ fn judge(
         Ok(None) => Verdict::CutOff,
         // The response to a HEAD request has no problem type, so this may be `undecided`.
         Ok(Some(response)) if request.method == "HEAD" && response.status == 503 => {
-            Verdict::TryNext(Refusal::Undecided(response))
+            Verdict::TryNext(Refusal::Declined(response))
         }
         Ok(Some(response)) => match parse_refusal(&response) {
-            Some(problem) if problem.slug() == "undecided" => Verdict::TryNext(Refusal::Undecided(response)),
+            Some(problem) if matches!(problem.slug(), "undecided" | "disk-nearly-full") => {
+                Verdict::TryNext(Refusal::Declined(response))
+            }
             Some(problem) => Verdict::TryNext(Refusal::Unavailable(format!(
                 "{seed}: {}",
                 problem.detail.trim_end_matches('.')
@@ -196,6 +220,12 @@ fn judge(
             None => Verdict::Answered(Ok(response)),
         },
         Err(SendError::Unsent(cause)) => Verdict::TryNext(Refusal::Unavailable(format!("{seed}: {cause}"))),
+        Err(SendError::Abandoned) if is_read => {
+            Verdict::TryNext(Refusal::Unavailable(format!("{seed}: {NO_RESPONSE}")))
+        }
+        Err(SendError::Abandoned) => {
+            Verdict::Failed(Err(ServiceError::Timeout { reason: FOLLOWER_SILENT_SEED_REASON.into() }))
+        }
         Err(SendError::NoMemory) if is_read => Verdict::Answered(Err(ServiceError::Overloaded)),
         Err(SendError::TooLarge) if is_read => {
             Verdict::Answered(Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX }))
@@ -216,14 +246,18 @@ fn judge(
     }
 }
 
-/// Returns the problem in the response if the seed is not ready, has found no majority to decide the request, has forwarded
-/// the request in a loop, or is a follower with another scope.
+/// Returns the problem in the response if the seed is not ready, has found no majority to decide the request, has a full disk,
+/// has forwarded the request in a loop, or is a follower with another scope.
 fn parse_refusal(response: &ForwardedResponse) -> Option<Problem> {
-    if !matches!(response.status, 403 | 503 | 508) {
+    if !matches!(response.status, 403 | 503 | 507 | 508) {
         return None;
     }
     let problem: Problem = serde_json::from_slice(&response.body).ok()?;
-    matches!(problem.slug(), "not-ready" | "undecided" | "too-many-hops" | "outside-scope").then_some(problem)
+    matches!(
+        problem.slug(),
+        "not-ready" | "undecided" | "disk-nearly-full" | "too-many-hops" | "outside-scope"
+    )
+    .then_some(problem)
 }
 
 async fn is_reached(

@@ -11,7 +11,7 @@
 //! | `disk`, `access_markers` | the follower's files |
 //! | `state` | the state that requests read |
 //! | `service`, `telemetry` | the requests of clients and operators |
-//! | `forward`, `seeds`, `outage` | passing writes on to a seed, choosing that seed, and noticing that none answers |
+//! | `forward`, `seeds`, `silence`, `outage` | passing writes on to a seed, choosing that seed, and noticing that it or all of them no longer answer |
 
 mod access_markers;
 pub mod damaged_copy;
@@ -26,6 +26,7 @@ mod seed_client;
 mod seed_urls;
 mod seeds;
 mod service;
+mod silence;
 mod stand_ins;
 mod state;
 mod telemetry;
@@ -111,6 +112,8 @@ pub async fn run<S: Service>(
     let outage =
         Arc::clone(&forwarder.outage).watch(Arc::clone(&forwarder.seeds), state.lacks_member.subscribe());
     tasks::spawn(draining.clone().run_until_cancelled_owned(outage));
+    let silence = Arc::clone(&forwarder.silent_seeds).watch(Arc::clone(&forwarder.seeds));
+    tasks::spawn(draining.clone().run_until_cancelled_owned(silence));
     let service = into_service(FollowerNodeService {
         state: Arc::clone(&state),
         draining: draining.clone(),

@@ -71,7 +71,7 @@ impl Outage {
 
     /// Returns once a request that is under way is overdue, and no seed answers.
     pub async fn wait_until_offline(&self, state: &FollowerState, body_bytes: usize) {
-        sleep(OVERDUE_AFTER + Duration::from_millis(body_bytes as u64 / UPLOAD_BYTES_PER_MS_MIN)).await;
+        sleep(overdue_after(body_bytes)).await;
         let mut verdict = self.verdict.subscribe();
         while *verdict.borrow() != Verdict::Refuse {
             state.detect_silent_link();
@@ -134,6 +134,11 @@ impl Outage {
             pause = PROBE_INTERVAL.mul_f64(rand::random_range(0.5..1.5));
         }
     }
+}
+
+/// Returns the time after which a request with a body of this size is overdue.
+pub(super) fn overdue_after(body_bytes: usize) -> Duration {
+    OVERDUE_AFTER + Duration::from_millis(body_bytes as u64 / UPLOAD_BYTES_PER_MS_MIN)
 }
 
 async fn has_reachable_seed(seeds: &Seeds) -> bool {

@@ -26,6 +26,7 @@ use crate::host::memory_pool::{MemoryPool, attach_permit};
 /// A member may wait this long for a quorum before it responds.
 const RESPONSE_TIMEOUT: Duration = service::TIMEOUT_MAX.saturating_add(Duration::from_secs(5));
 pub(super) const RESPONSE_BYTES_MAX: usize = 64 << 20;
+pub(super) const NO_RESPONSE: &str = "it did not respond in time";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// New requests go to the next seed once the current one has left a request unanswered for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -49,6 +50,8 @@ pub(super) struct Seeds {
 pub(super) enum SendError {
     Unsent(String),
     OutcomeUnknown(String),
+    /// The seed has fallen silent, and may have the request.
+    Abandoned,
     /// The seed has responded, but the follower has no memory for the response.
     NoMemory,
     /// The response exceeds `RESPONSE_BYTES_MAX`.
@@ -176,7 +179,7 @@ impl Seeds {
             Ok(Err(SendError::NoMemory | SendError::TooLarge)) => {
                 Err(SendError::Unsent("its response is too large".into()))
             }
-            Err(_) => Err(SendError::Unsent("it did not respond in time".into())),
+            Ok(Err(SendError::Abandoned)) | Err(_) => Err(SendError::Unsent(NO_RESPONSE.into())),
         }
     }
 
