@@ -5,6 +5,7 @@ and the timeout of its call from `TIMEOUT`. The tests run in namespaces of their
 """
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -34,6 +35,8 @@ class Case:
     ca: str = "root.crt"
     timeout: float = 30
     is_reached: bool = True
+    # A regular expression for the cause that the error must name.
+    cause: str = ""
 
 
 CASES = {
@@ -50,6 +53,7 @@ CASES = {
     "slow name server": Case(lookup_time=3),
     # A client that waited for this lookup would exceed the test's time limit.
     "silent name server": Case(lookup_time=150, timeout=1, is_reached=False),
+    "unknown name": Case("http://typo.test:7710", timeout=3, is_reached=False, cause="resolve|lookup|getaddrinfo"),
     "root CA": Case(SECURE),
     "intermediate CA": Case(SECURE, ca="issuing.crt"),
     "another intermediate CA of the same root": Case(SECURE, ca="other.crt", timeout=1, is_reached=False),
@@ -167,3 +171,4 @@ def test_connection(network: Network, name: str, client: str) -> None:
             # Node.js cannot exit during a lookup.
             os.killpg(process.pid, signal.SIGKILL)
     assert line == "v" if case.is_reached else line.startswith(failure), line
+    assert re.search(case.cause, line), line

@@ -185,6 +185,8 @@ async def send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerT
     try:
         return await send(request)
     except aiohttp.ClientError as error:
+        if isinstance(error, aiohttp.ClientConnectorDNSError):
+            raise HiddenError(ConnectError(str(error.os_error))) from error
         is_unsent = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
         raise HiddenError(ConnectError(str(error)) if is_unsent else OSError(str(error))) from error
 
