@@ -738,7 +738,7 @@ define_settings! {
             details: "A node with a million keys needs up to 192MiB in addition.",
             syntax: SIZE,
             range: CACHE_BYTES_MIN..=1 << 40,
-            expected: "a size from 8MiB to 1024GiB, as a whole number like 64MiB",
+            expected: "a size from 8MiB to 1024GiB, such as 64MiB",
             default: default_cache_memory(),
             default_help: "an eighth of the memory available to the process, 8MiB to 256MiB; 8MiB on a follower",
             example: "256MiB",

@@ -116,7 +116,11 @@ pub fn parse_size(text: &str) -> Option<u64> {
     let bytes = ParseOptions::default().short_units(UnitSystem::Iec).parse(&text).ok()?.as_u64();
     // A fraction of bytes lacks its unit, and would be rounded down. The library also saturates on overflow.
     let has_multiplier = number.ends_with(char::is_alphabetic);
-    if has_multiplier { (bytes < u64::MAX).then_some(bytes) } else { number.parse().ok() }
+    if !has_multiplier {
+        return number.parse().ok();
+    }
+    let is_rounded_to_zero = bytes == 0 && text.contains(|digit| matches!(digit, '1'..='9'));
+    if is_rounded_to_zero || bytes == u64::MAX { None } else { Some(bytes) }
 }
 
 /// Formats a size in the largest binary unit that divides it exactly.
@@ -290,6 +294,7 @@ mod tests {
             ("2kb", 2_000),
             ("2k", 2 << 10),
             ("3M", 3 << 20),
+            ("0GiB", 0),
             ("1g", 1 << 30),
             ("1.5GiB", 3 << 29),
             ("2.01 kB", 2_010),
@@ -298,9 +303,18 @@ mod tests {
         ] {
             assert_eq!(parse_size(text), Some(bytes), "{text}");
         }
-        for invalid in
-            ["", "MiB", "1.5", "0.5B", "1,5MiB", "-1", "1XB", "99999999999GiB", "18446744073709551616"]
-        {
+        for invalid in [
+            "",
+            "MiB",
+            "1.5",
+            "0.5B",
+            "0.0001KiB",
+            "1,5MiB",
+            "-1",
+            "1XB",
+            "99999999999GiB",
+            "18446744073709551616",
+        ] {
             assert!(parse_size(invalid).is_none(), "{invalid}");
         }
         for size in [0, 1, 1000, 1 << 10, 3 << 20, 1 << 30, (1 << 20) + 1, u64::MAX] {

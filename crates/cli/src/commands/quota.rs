@@ -74,7 +74,8 @@ struct CommonArgs {
 
 fn parse_limit(text: &str) -> Result<u64, &'static str> {
     settings::values::parse_size(text)
-        .ok_or("expected a number with an optional unit, such as 500MiB, 1.5GiB or 10Gi")
+        .filter(|bytes| i64::try_from(*bytes).is_ok())
+        .ok_or("expected a number with an optional unit, below 8EiB, such as 500MiB, 1.5GiB or 10Gi")
 }
 
 pub(crate) async fn run(arguments: QuotaArgs) -> Result<(), CliError> {
