@@ -103,8 +103,8 @@ impl FollowerNodeService {
     pub async fn authenticate(&self, access_token: &str) -> Result<Identity, ServiceError> {
         let access_token = access_tokens::parse(access_token)?;
         if access_token.name == OPERATOR_NAME {
-            let reason = "a follower has no cluster secret and cannot check the operator's token; use a token \
-                          from `mangrove token new NAME --admin`, or one with --read PREFIX. If no member is left, stop the follower and run `mangrove salvage`";
+            let reason = "a follower has no cluster secret and cannot check the operator's token; send the \
+                          request to a member, or use a token from `mangrove token new NAME --admin`, or one with --read PREFIX. If no member is left, stop the follower and run `mangrove salvage`";
             return Err(ServiceError::BadAccessToken { reason: reason.into() });
         }
         // A stale follower still authenticates, because operators need its status.

@@ -97,7 +97,10 @@ pub fn storage_key(name: &str) -> Option<Key> {
 }
 
 fn unknown_token_error() -> ServiceError {
-    ServiceError::BadAccessToken { reason: "unknown access token: it has expired or was revoked".into() }
+    ServiceError::BadAccessToken {
+        reason: "unknown access token: it has expired or was revoked, or this node has not received it yet"
+            .into(),
+    }
 }
 
 pub fn parse(text: &str) -> Result<AccessToken, ServiceError> {
