@@ -74,6 +74,9 @@ fn gc_lag_ms(gc: &Forgetting, blocker: &WaitsFor, now: Timestamp) -> Option<u64>
 fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
     let name = sanitize(&blocker.name);
     match blocker.why {
+        Some(WaitsWhy::Down) if members.iter().any(|row| row.name == blocker.name && row.responded) => {
+            "; it is running, but the queried node cannot reach it: restore their connection".to_owned()
+        }
         Some(WaitsWhy::Down) => {
             let force_flag = if is_majority_alive(members) { "" } else { " --force" };
             let force_note = if force_flag.is_empty() {

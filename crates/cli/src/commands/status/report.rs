@@ -172,7 +172,12 @@ impl StatusReport {
         }
         // A removed node does not know the state of garbage collection in the cluster. Only the queried
         // node's row can have `LIVENESS_REMOVED`.
-        let lines = [self.briefly_down_members(), self.down_members_advice(), gc_warning(&self.members, now)];
+        let lines = [
+            self.lost_majority(),
+            self.briefly_down_members(),
+            self.down_members_advice(),
+            gc_warning(&self.members, now),
+        ];
         let zone_lines = zone_warnings(&Vec::from_iter(self.current_members()));
         for line in lines.iter().flatten().chain(&zone_lines).filter(|_| !queried_is_removed) {
             push_line(Some(Colour::Yellow), line);
@@ -210,6 +215,16 @@ impl StatusReport {
         Some(format!(
             "conditions and locks can have two winners until you have upgraded {}; a majority decides them from then on",
             names.join(", ")
+        ))
+    }
+
+    fn lost_majority(&self) -> Option<String> {
+        if is_majority_alive(&self.members) {
+            return None;
+        }
+        let name = sanitize(&self.current_members().find(|row| row.is_queried_node)?.name);
+        Some(format!(
+            "{name} reaches no majority of the members, so conditions, locks and quorum requests fail there"
         ))
     }
 

@@ -40,9 +40,24 @@ fn gc_warning_for(gc: Forgetting, peer_liveness: &[&str]) -> Option<String> {
     let mut rows = vec![MemberRow { gc: Some(gc), ..row("n1", ROOT) }];
     for (n, liveness) in peer_liveness.iter().enumerate() {
         let id = format!("{:016x}", n + 2);
-        rows.push(MemberRow { id, liveness: (*liveness).into(), ..row(&format!("n{}", n + 2), ROOT) });
+        let responded = *liveness != "down";
+        rows.push(MemberRow {
+            id,
+            liveness: (*liveness).into(),
+            responded,
+            ..row(&format!("n{}", n + 2), ROOT)
+        });
     }
     gc_warning(&rows, now())
+}
+
+#[test]
+fn cut_off_member_names_its_lost_majority_and_suggests_no_eviction_of_running_members() {
+    let own = MemberRow { gc: Some(blocked_gc(WaitsWhy::Down)), is_queried_node: true, ..row("n1", ROOT) };
+    let [n2, n3] = ["n2", "n3"].map(|name| MemberRow { liveness: "down".into(), ..row(name, ROOT) });
+    let text = StatusReport::new(Some("cluster".into()), vec![own, n2, n3]).render(Screen::PLAIN, now());
+    assert!(text.contains("n1 reaches no majority") && text.contains("it is running, but"), "{text}");
+    assert!(!text.contains("evict"), "{text}");
 }
 
 #[test]
