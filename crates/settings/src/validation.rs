@@ -20,10 +20,18 @@ pub(super) fn validate(
     // Each hint is the first of three alternatives in the message below, so it ends with a comma.
     let gossip_hint = "set a cluster secret with --secret-file (mangrove secret new FILE creates one), ";
     let (http_risk, http_hint) = if settings.open_prefix.is_empty() {
-        (
-            "anyone could read and write data",
-            "require access tokens with --require-token and encrypt with --http-cert and --http-key, ",
-        )
+        match (settings.require_token, settings.http_cert.is_some()) {
+            (true, _) => {
+                ("anyone on the network could read the tokens", "encrypt with --http-cert and --http-key, ")
+            }
+            (false, true) => {
+                ("anyone could read and write data", "require access tokens with --require-token, ")
+            }
+            (false, false) => (
+                "anyone could read and write data",
+                "require access tokens with --require-token and encrypt with --http-cert and --http-key, ",
+            ),
+        }
     } else {
         ("anyone could read the open prefixes", "remove --open-prefix, ")
     };
