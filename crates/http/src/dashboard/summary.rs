@@ -252,7 +252,7 @@ fn summarize_some_unreachable(view: &ClusterView, unreachable: &[&MemberView], n
         _ if in_sync => format!("{reachable_names} hold the same data."),
         _ => format!("{reachable_names} are synchronizing."),
     });
-    let subject = if is_singular { unreachable_names.concat() } else { "Each of them".to_owned() };
+    let subject = if is_singular { unreachable_names.concat() } else { "Each unreachable member".to_owned() };
     if let Some(synced_until) = unreachable.iter().map(|member| member.holds_until).min().flatten() {
         let (time, elapsed) = (utc_time(synced_until.0, now_ms), duration(synced_until.age_ms(now_ms)));
         let on_return = if is_singular { "it returns" } else { "they return" };
