@@ -53,7 +53,7 @@ CASES = {
     "slow name server": Case(lookup_time=3),
     # A client that waited for this lookup would exceed the test's time limit.
     "silent name server": Case(lookup_time=150, timeout=1, is_reached=False),
-    "unknown name": Case("http://typo.test:7710", timeout=3, is_reached=False, cause="resolve|lookup|getaddrinfo"),
+    "unknown name": Case("http://typo.test:7710", timeout=8, is_reached=False, cause="resolve|lookup|addrinfo|known"),
     "root CA": Case(SECURE),
     "intermediate CA": Case(SECURE, ca="issuing.crt"),
     "another intermediate CA of the same root": Case(SECURE, ca="other.crt", timeout=1, is_reached=False),

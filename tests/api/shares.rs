@@ -281,13 +281,16 @@ fn greedy_token_on_several_machines_leaves_memory_for_the_others() {
     let setup = Setup::start(&["--body-memory-max=72MiB"]);
     let [greedy, other] = ["greedy", "other"].map(|name| setup.new_writer(name));
     // An upload reserves its whole length once a sixteenth has arrived.
-    let _uploads = Vec::from_iter(
-        (0..80).map(|number| start_upload(setup.api, 2 + number % 4, &greedy, 1 << 20, 1 << 16)),
-    );
+    let upload = |number: usize| start_upload(setup.api, 2 + number as u8 % 4, &greedy, 1 << 20, 1 << 16);
+    let mut uploads = Vec::from_iter((0..80).map(upload));
     let reason = "'greedy' has reached its share of this node's request memory, which is 64512 of 73728 KiB";
     setup.cluster.nodes[0].wait_log(reason, 1);
-    let reply = sign_in(setup.redis, &greedy).0.call(&format!("SET k {}", "x".repeat(1 << 20)));
-    assert!(reply.starts_with("UNAVAILABLE") && reply.contains(reason), "{reply}");
+    // Uploads that were refused half way have left some room.
+    wait_until("the Redis port refuses the token too", WAIT_TIMEOUT, || {
+        uploads.push(upload(uploads.len()));
+        let reply = sign_in(setup.redis, &greedy).0.call(&format!("SET k {}", "x".repeat(1 << 20)));
+        if reply.starts_with("UNAVAILABLE") && reply.contains(reason) { Ok(()) } else { Err(reply) }
+    });
     assert!(put(setup.api, &other, vec![0; 1 << 20]).is_success());
 }
 
