@@ -5,13 +5,12 @@ source .ci/tests.sh
 
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts figures build tiers test slow clippy)
-default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers simulate doc)
+default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers doc)
 release_steps=(heavy seeds fuzz optimized upgrade production chaos recovery cuts regions applications:{faults,crowd} fjall long:{sim,month,storage,power,system}
     memory:{sled,fjall} msrv kubernetes source:{compose,release})
 other_steps=(image search benchmarks)
-# These steps need only CPU time, so they run at the lowest priority while tests wait. `simulate` comes first, so that
-# `cargo test` gets the build lock before Clippy does.
-background_steps=(simulate clippy doc)
+# These steps need only CPU time, so they run at the lowest priority while tests wait.
+background_steps=(clippy doc)
 
 # The steps `upgrade` and `kubernetes` upgrade a cluster from this commit.
 previous_release=606bddb
@@ -82,7 +81,11 @@ step_figures() {
 
 step_build() { build_tests; }
 
-step_clippy() { cargo clippy --workspace --all-targets --locked --keep-going -- -D warnings; }
+step_clippy() {
+    # `cargo test` starts at the same time. It needs the build lock only briefly, so it must get it first.
+    sleep 5
+    cargo clippy --workspace --all-targets --locked --keep-going -- -D warnings
+}
 
 tools_test() { require_fault_injection; }
 # Without this variable, one test would call Cargo, and wait for the build lock of the lints.
@@ -247,38 +250,32 @@ step_source() {
 # The simulator includes the commit in its failure reports. Cargo must not see that variable, because it would rebuild.
 simulate() { MANGROVE_COMMIT=$(git rev-parse --short=12 HEAD 2>/dev/null || true) "$program" simulate "$@"; }
 
-# Each row has three seeds and the simulator's flags. `simulate` runs from the first seed to the second, and `seeds` to the third.
-fixed_seeds='0 260 2000
-2000 2130 3000 --plain-clients
-3000 3130 4000 --keep-deletes
-0 260 2000 --types
-0 60 1000 --zones
-0 60 1000 --hints
-0 60 1000 --links
-0 60 1000 --bursts
-0 40 1000 --majorities
-1000 1020 1500 --majorities --types
-0 40 1000 --conditions
-1000 1020 1500 --conditions --majorities --types
-0 40 1000 --quotas
-1000 1020 1500 --quotas --types
-0 45 300 --types --followers 5
-0 130 1000 --followers 5
-0 60 1000 --followers 5 --scopes
-1000 1045 1300 --followers 5 --keep-deletes'
-
-step_simulate() {
-    local row
-    build_program debug
-    simulate --scenario all >"$scratch/scenarios.log" || { cat "$scratch/scenarios.log"; return 1; }
-    echo "scenarios: $(grep -c '^[HFTQC][0-9]' "$scratch/scenarios.log"), no violation"
-    while read -ra row; do simulate --seeds "${row[0]}..${row[1]}" "${row[@]:3}"; done <<<"$fixed_seeds"
-}
+# Each row has a range of seeds and the simulator's flags.
+fixed_seeds='0..2000
+2000..3000 --plain-clients
+3000..4000 --keep-deletes
+0..2000 --types
+0..1000 --zones
+0..1000 --hints
+0..1000 --links
+0..1000 --bursts
+0..1000 --majorities
+1000..1500 --majorities --types
+0..1000 --conditions
+1000..1500 --conditions --majorities --types
+0..1000 --quotas
+1000..1500 --quotas --types
+0..300 --types --followers 5
+0..1000 --followers 5
+0..1000 --followers 5 --scopes
+1000..1300 --followers 5 --keep-deletes'
 
 step_seeds() {
     local row
     build_program release
-    while read -ra row; do simulate --seeds "${row[1]}..${row[2]}" "${row[@]:3}"; done <<<"$fixed_seeds"
+    simulate --scenario all >"$scratch/scenarios.log" || { cat "$scratch/scenarios.log"; return 1; }
+    echo "scenarios: $(grep -c '^[HFTQC][0-9]' "$scratch/scenarios.log"), no violation"
+    while read -ra row; do simulate --seeds "${row[@]}"; done <<<"$fixed_seeds"
 }
 
 tools_containers() {

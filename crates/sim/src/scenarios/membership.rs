@@ -350,6 +350,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "heavy: .ci/run heavy runs it"]
     fn default_id_limit_keeps_membership_bounded() {
         let max_ids = replace_nodes_repeatedly(1_100, CoreConfig::default().membership_gc_threshold);
         assert!((512..IDS_MAX).contains(&max_ids), "a membership had {max_ids} IDs");
