@@ -190,7 +190,41 @@ impl EntryEditor<'_> {
     }
 
     /// Performs an action, and returns [`Outcome::number`].
+    ///
+    /// The expired siblings that a write keeps must not affect its result. They can do so through the TTLs that siblings
+    /// adopt from each other, and the write then removes them after all.
     pub(crate) fn run(
+        &self,
+        entry: &mut Entry,
+        current: Option<&Value>,
+        action: &Action,
+    ) -> Result<i64, OperationError> {
+        let is_expired =
+            |sibling: &Sibling| sibling.kind() != Kind::ResetMarker && self.has_expired(sibling.expiry());
+        if self.snapshot.is_expiry_confirmed
+            || !self.is_enabled(Rule::IncrementSkipsExpired)
+            || !entry.siblings().iter().any(is_expired)
+        {
+            return self.run_once(entry, current, action);
+        }
+        let mut without_expired = entry.clone();
+        let number = self.run_once(entry, current, action)?;
+        if entry.siblings().iter().any(|kept| without_expired.sibling(kept.dot()).is_some_and(is_expired)) {
+            let snapshot = ServingSnapshot { is_expiry_confirmed: true, ..self.snapshot };
+            EntryEditor { snapshot, ..*self }.run_once(&mut without_expired, current, action)?;
+            if self.visible_contents(entry) != self.visible_contents(&without_expired) {
+                *entry = without_expired;
+            }
+        }
+        Ok(number)
+    }
+
+    fn visible_contents(&self, entry: &Entry) -> Vec<(Contents, Expiry)> {
+        let values = self.visibility().partial_values(entry, &|_| true);
+        values.into_iter().map(|value| (value.contents, value.ttl.expiry)).collect()
+    }
+
+    fn run_once(
         &self,
         entry: &mut Entry,
         current: Option<&Value>,

@@ -375,7 +375,7 @@ fn the_enumeration_notices_a_disabled_rule() {
 
 #[test]
 fn ttls_of_concurrent_writes_and_deletes_are_explained() {
-    let faults: [(&str, &[Request], &[Request], usize); 4] = [
+    let faults: [(&str, &[Request], &[Request], usize); 6] = [
         (
             "a deleted TTL expires new data",
             &[SetField('a'), UpdateTtl(Some(SHORT))],
@@ -387,6 +387,18 @@ fn ttls_of_concurrent_writes_and_deletes_are_explained() {
             &[Put(None), Put(Some(SHORT))],
             &[UpdateTtl(None)],
             1,
+        ),
+        (
+            "an increment revives an expired one",
+            &[Increment(Some(SHORT))],
+            &[Put(Some(SHORT)), Increment(None)],
+            3,
+        ),
+        (
+            "an expired PUT gives a counter a TTL",
+            &[Increment(None)],
+            &[Put(None), Put(Some(SHORT)), UpdateTtl(Some(LONG))],
+            3,
         ),
         ("a counter loses the TTL of its PUT", &[], &[Put(Some(SHORT)), Increment(None)], 2),
         ("an older value returns when the winner expires", &[], &[Put(None), SetEx(SHORT)], 2),
