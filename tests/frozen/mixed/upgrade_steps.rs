@@ -59,7 +59,8 @@ impl Installation {
     fn start_member(&mut self, program: &str, index: usize) {
         let seeds =
             Vec::from_iter(self.0.nodes[..MEMBERS].iter().map(|node| node.gossip.to_string())).join(",");
-        let (http, gossip) = (self.0.nodes[index].http, self.0.nodes[index].gossip);
+        let http = self.0.nodes[index].http;
+        let gossip = self.0.nodes[index].gossip;
         let config = format!("cluster/{}/mangrove.toml", http.ip());
         let line = format!(
             "serve --config={config} --http={http} --gossip={gossip} --advertise={gossip} --join={seeds}"
