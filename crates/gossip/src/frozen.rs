@@ -392,6 +392,7 @@ fn frame_encoding_is_stable() {
             Frame::BatchResponse { request_id: 7, watermark: at(0), confirmed: vec![true, false] },
         BatchEntries "Frame::BatchEntries" = Frame::BatchEntries(Box::new(quorum::BatchEntries {
             request_id: 7, watermark: at(0), confirmed: vec![false, true], entries: vec![(1, tombstone())],
+            contexts: vec![(0, tombstone().context().clone())],
         })),
         BatchKeys "Frame::BatchKeys" = Frame::BatchKeys(Box::new(quorum::BatchKeys {
             request_id: 7, watermark: at(0), page: quorum::KeyPage { keys: vec![key("a")], next: Some(key("b")) },

@@ -214,7 +214,7 @@ pub struct BatchKeys {
     pub page: KeyPage,
 }
 
-/// The response to [`BatchItems::Reads`] if it has entries. The other fields are those of
+/// The response to [`BatchItems::Reads`] if the replica has other writes. The other fields are those of
 /// [`crate::wire::Frame::BatchResponse`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BatchEntries {
@@ -223,6 +223,9 @@ pub struct BatchEntries {
     pub confirmed: Vec<bool>,
     /// Each entry with the index of its key.
     pub entries: Vec<(u32, Entry)>,
+    /// The contexts of the entries that do not fit. The coordinator may have made or received their writes since its request,
+    /// and then need not fetch them.
+    pub contexts: Vec<(u32, Context)>,
 }
 
 impl BatchItems {

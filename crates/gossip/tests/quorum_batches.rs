@@ -6,7 +6,7 @@ use gossip::capabilities::Capabilities;
 use gossip::core::{CoreResponse, Event, QuorumBatch, ReplyId};
 use gossip::quorum::{BatchItems, KeyBounds, QuorumError, entry_digest};
 use gossip::wire::Frame;
-use model::{Hlc, HowMany};
+use model::{Context, Hlc, HowMany};
 
 use crate::quorum::no_replication;
 use crate::support::{DIGEST_KEY, TestCluster, id, key};
@@ -164,6 +164,18 @@ fn read_leaves_a_large_entry_to_a_single_request() {
     cluster.put_without_rumor(id(2), &key("large"), &"x".repeat(40_000), None);
     read(&mut cluster, &["large", "absent"]);
     assert_eq!(results_after(&mut cluster, 1), [Err(QuorumError::TooFewResponses(2)), Ok(())]);
+}
+
+#[test]
+fn read_does_not_fetch_a_large_entry_whose_write_has_overtaken_it() {
+    let mut cluster = connected_cluster();
+    let read_before_the_write = BatchItems::Reads(vec![(key("large"), Context::default())]);
+    cluster.put_without_rumor(id(1), &key("large"), &"x".repeat(40_000), None);
+    let write = BatchItems::Writes(vec![(key("large"), cluster.get(id(1), &key("large")).unwrap())]);
+    for items in [write, read_before_the_write] {
+        start(&mut cluster, items, HowMany::All);
+        assert_eq!(results_after(&mut cluster, 1), [Ok(())]);
+    }
 }
 
 #[test]

@@ -13,6 +13,7 @@ use model::{Hlc, NodeId};
 
 use super::QuorumContext;
 use super::availability::Availability;
+use super::coordinator::stored_entry_includes;
 use super::counting::{QuorumRequirement, should_ignore_response};
 use super::spares::SparePolicy;
 use super::targets::{choose_first_targets, network_delay};
@@ -220,7 +221,7 @@ impl BatchCoordinator {
         response: BatchEntries,
         cx: &mut QuorumContext<'_>,
     ) {
-        let BatchEntries { request_id, watermark, mut confirmed, entries } = response;
+        let BatchEntries { request_id, watermark, mut confirmed, entries, contexts } = response;
         let Some(BatchItems::Reads(reads)) =
             self.pending.get(&request_id).map(|pending| &pending.batch.items)
         else {
@@ -228,6 +229,13 @@ impl BatchCoordinator {
         };
         if should_ignore_response(watermark, cx.node) {
             return self.handle_response(from, request_id, watermark, confirmed, cx);
+        }
+        for (index, context) in contexts {
+            let index = index as usize;
+            let Some(((key, _), is_confirmed)) = reads.get(index).zip(confirmed.get_mut(index)) else {
+                return;
+            };
+            *is_confirmed = stored_entry_includes(key, &context, cx.env.store);
         }
         let mut admitted = Vec::with_capacity(entries.len());
         for (index, entry) in entries {

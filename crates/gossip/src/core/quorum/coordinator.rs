@@ -575,7 +575,7 @@ fn stored_digest(key: &Key, store: &Store, node: &LocalNode) -> Option<u128> {
 }
 
 /// Returns whether the stored entry has seen all writes in `context` (a version vector).
-fn stored_entry_includes(key: &Key, context: &Context, store: &Store) -> bool {
+pub(super) fn stored_entry_includes(key: &Key, context: &Context, store: &Store) -> bool {
     store
         .get(key)
         .is_ok_and(|stored_entry| stored_entry.is_some_and(|entry| entry.context().includes(context)))

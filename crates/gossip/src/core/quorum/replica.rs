@@ -9,6 +9,7 @@ use super::QuorumContext;
 use crate::core::local::LocalNode;
 use crate::core::rumors::ENTRY_BYTES_MAX;
 use crate::core::{Action, Env, PendingOp, ingest, sessions};
+use crate::policy::write_groups::GroupItem;
 use crate::quorum::{
     BatchEntries, BatchItems, BatchKeys, BatchRequest, KeyBounds, KeyOperation, KeyPage, KeyRequest,
     KeyResponse, entry_digest,
@@ -149,11 +150,12 @@ pub(in crate::core) fn handle_batch_request(from: NodeId, request: BatchRequest,
     send_batch_response(from, request_id, confirmed, cx.node, cx.env);
 }
 
-/// Responds with the entries that have writes which the coordinator lacks. A response without entries says nothing about this
-/// node's data, so it waits for no flush.
+/// Responds with the entries that have writes which the coordinator lacks. If there are none, the response says nothing about
+/// this node's data, so it waits for no flush.
 fn serve_reads(to: NodeId, request_id: u64, reads: &[(Key, Context)], node: &mut LocalNode, env: Env<'_>) {
     let mut confirmed = vec![false; reads.len()];
     let mut entries = Vec::new();
+    let mut contexts = Vec::new();
     let mut read_bytes = 0;
     let mut response_bytes = 0;
     for (index, ((key, known), is_confirmed)) in (0..).zip(reads.iter().zip(&mut confirmed)) {
@@ -164,6 +166,7 @@ fn serve_reads(to: NodeId, request_id: u64, reads: &[(Key, Context)], node: &mut
         let Ok(entry) = env.store.get(key) else { continue };
         let entry = entry.unwrap_or_default();
         let size = entry.estimated_size();
+        let context_size = entry.context().bytes(key);
         read_bytes += size;
         if known.includes(entry.context()) {
             *is_confirmed = true;
@@ -171,13 +174,16 @@ fn serve_reads(to: NodeId, request_id: u64, reads: &[(Key, Context)], node: &mut
             *is_confirmed = true;
             response_bytes += size;
             entries.push((index, entry));
+        } else if response_bytes + context_size <= RESPONSE_BYTES_MAX {
+            response_bytes += context_size;
+            contexts.push((index, entry.context().clone()));
         }
     }
     let watermark = node.meta.stability.watermark;
-    if entries.is_empty() {
+    if entries.is_empty() && contexts.is_empty() {
         return node.send(to, Frame::BatchResponse { request_id, watermark, confirmed });
     }
-    let response = BatchEntries { request_id, watermark, confirmed, entries };
+    let response = BatchEntries { request_id, watermark, confirmed, entries, contexts };
     node.send_when_durable(to, Frame::BatchEntries(Box::new(response)), env.store.last_seq());
 }
 
