@@ -4,7 +4,7 @@ use command::output::format_count;
 
 use super::args::BenchPlan;
 use super::fixed_segments::fixed_segment_tree_bytes;
-use super::results::CaseResult;
+use super::results::{CaseResult, REFILL_PATTERN};
 use crate::svg::Svg;
 
 const WIDTH: f64 = 960.0;
@@ -97,10 +97,11 @@ pub(super) fn render_svg(rows: &[CaseResult], plan: &BenchPlan) -> String {
 }
 
 fn select_plotted_rows(rows: &[CaseResult]) -> Vec<&CaseResult> {
-    // Skip the initial copy to an empty node (the pattern "empty"). Also skip cases without differences,
+    // Skip the initial copy to an empty node. Also skip cases without differences,
     // because a logarithmic axis cannot show 0.
-    let mut rows =
-        rows.iter().filter(|row| row.case.divergence_pattern != "empty" && row.case.differing_count > 0);
+    let mut rows = rows
+        .iter()
+        .filter(|row| row.case.divergence_pattern != REFILL_PATTERN && row.case.differing_count > 0);
     let Some(first) = rows.next() else { return Vec::new() };
     let has_same_settings = |row: &&CaseResult| {
         (row.case.divergence_pattern, row.case.requested_method, row.case.rtt)

@@ -1,11 +1,8 @@
 //! States the results of `mangrove bench repair` in a few sentences, which precede the table.
 
 use super::report::format_duration;
-use super::results::CaseResult;
+use super::results::{CaseResult, REFILL_PATTERN};
 use crate::output::{format_bytes, format_count};
-
-/// The pattern of the case in which a node without data copies all keys.
-const REFILL_PATTERN: &str = "empty";
 
 /// Describes the largest repair and the refill. Of several methods and round trips, it describes the first.
 pub(super) fn describe(rows: &[CaseResult]) -> String {
@@ -22,7 +19,7 @@ pub(super) fn describe(rows: &[CaseResult]) -> String {
     }
     if let Some(refill) = refills.first() {
         let keys = format_count(refill.case.differing_count);
-        let traffic = ratio_to_ideal(refill).map_or(String::new(), |ratio| format!(", with {ratio} traffic"));
+        let traffic = describe_ratio(refill).map_or(String::new(), |ratio| format!(", with {ratio} traffic"));
         sentences
             .push(format!("An empty node copied all {keys} keys in {}{traffic}.", describe_speed(refill)));
     }
@@ -36,7 +33,7 @@ fn describe_repair(row: &CaseResult) -> String {
         Some(rtt) if !rtt.is_zero() => format!(" over a round trip of {} ms", rtt.as_millis()),
         _ => String::new(),
     };
-    let Some(ratio) = ratio_to_ideal(row) else {
+    let Some(ratio) = describe_ratio(row) else {
         let duration = format_duration(row.median("wall_ms"));
         return format!("Comparing {keys} equal keys{distance} took {duration} and {traffic} of traffic.");
     };
@@ -53,10 +50,8 @@ fn describe_speed(row: &CaseResult) -> String {
     format!("{} ({rate} keys per second)", format_duration(row.median("wall_ms")))
 }
 
-/// Returns `None` if no node lacked anything.
-fn ratio_to_ideal(row: &CaseResult) -> Option<String> {
-    let ideal = row.median("bytes_ideal");
-    if ideal > 0.0 { Some(format!("{:.2} times the ideal", row.median("bytes_total") / ideal)) } else { None }
+fn describe_ratio(row: &CaseResult) -> Option<String> {
+    row.ratio_to_ideal().map(|ratio| format!("{ratio:.2} times the ideal"))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::RowSink;
 use super::args::{BenchPlan, Method};
 use super::divergence::{DivergencePattern, KeySet};
-use super::results::{BenchCase, CaseResult, Sample};
+use super::results::{BenchCase, CaseResult, REFILL_PATTERN, Sample};
 use super::session::{SessionTotals, repair_with_peer};
 use crate::bench::connection::{Connection, Host};
 use crate::bench::fill::{KeyAction, KeyWriter};
@@ -119,7 +119,7 @@ pub(super) async fn preload_keys(nodes: &mut BenchCluster, plan: &BenchPlan) -> 
 }
 
 /// Restarts node 0 and starts the other nodes, which are empty and copy all keys from it. Returns the cost of
-/// the copy to node 1, as a case with the pattern "empty".
+/// the copy to node 1, as a case with [`REFILL_PATTERN`].
 async fn measure_initial_fill(
     nodes: &mut BenchCluster,
     plan: &BenchPlan,
@@ -161,7 +161,7 @@ async fn measure_initial_fill(
     for index in 2..plan.node_count {
         nodes.start_and_wait(index, flags).await?;
     }
-    let case = local_case(plan, plan.key_count, "empty", method, rtt);
+    let case = local_case(plan, plan.key_count, REFILL_PATTERN, method, rtt);
     Ok(CaseResult {
         case,
         samples: vec![Sample {

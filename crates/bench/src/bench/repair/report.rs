@@ -100,8 +100,7 @@ CPU: the total CPU time of all nodes";
 
 fn table_cells(row: &CaseResult) -> Vec<TableCell> {
     let format_median_bytes = |metric: &str| format_bytes(row.median(metric) as u64);
-    let (total, ideal) = (row.median("bytes_total"), row.median("bytes_ideal"));
-    let ratio = if ideal > 0.0 { format!(" ({:.2}x)", total / ideal) } else { String::new() };
+    let ratio = row.ratio_to_ideal().map_or(String::new(), |ratio| format!(" ({ratio:.2}x)"));
     let method = match row.methods_used() {
         methods if methods.is_empty() => row.case.requested_method.to_owned(),
         methods => methods,

@@ -11,14 +11,16 @@ use crate::bench::foreground::ForegroundStats;
 use crate::bench::measure::per_second;
 use crate::bench::stats::Samples;
 
+/// The pattern of the case in which a node without data copies all keys.
+pub(super) const REFILL_PATTERN: &str = "empty";
+
 /// The parameters of one benchmark case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BenchCase {
     /// The value of `--keys`.
     pub(super) key_count: u64,
     pub(super) differing_count: u64,
-    /// How the differing keys are distributed: a value of `--shape`, or "empty" for the initial copy to an
-    /// empty node.
+    /// How the differing keys are distributed: a value of `--shape`, or [`REFILL_PATTERN`].
     pub(super) divergence_pattern: &'static str,
     /// The requested method of finding differences. With `auto`, the nodes choose a method for each session.
     pub(super) requested_method: &'static str,
@@ -97,6 +99,12 @@ impl CaseResult {
     /// Returns the median of `metric`, or 0 if it was not measured.
     pub(super) fn median(&self, metric: &str) -> f64 {
         self.summary(metric).map_or(0.0, |summary| summary.median)
+    }
+
+    /// Returns the traffic divided by the ideal, or `None` if no node lacked anything.
+    pub(super) fn ratio_to_ideal(&self) -> Option<f64> {
+        let ideal = self.median("bytes_ideal");
+        if ideal > 0.0 { Some(self.median("bytes_total") / ideal) } else { None }
     }
 
     fn metric_value(&self, sample: &Sample, metric: &str) -> Option<f64> {
