@@ -171,16 +171,14 @@ impl Seeds {
     pub async fn get(&self, index: usize, target: &str) -> Result<ForwardedResponse, SendError> {
         let (method, target) = ("GET".to_owned(), target.to_owned());
         let request = ForwardedRequest { method, target, headers: Vec::new(), body: Bytes::new() };
-        match timeout(PROBE_TIMEOUT, self.send(index, &request, false)).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(SendError::Unsent(cause) | SendError::OutcomeUnknown(cause))) => {
-                Err(SendError::Unsent(cause))
-            }
-            Ok(Err(SendError::NoMemory | SendError::TooLarge)) => {
-                Err(SendError::Unsent("its response is too large".into()))
-            }
-            Ok(Err(SendError::Abandoned)) | Err(_) => Err(SendError::Unsent(NO_RESPONSE.into())),
-        }
+        let result = timeout(PROBE_TIMEOUT, self.send(index, &request, false)).await;
+        result.unwrap_or(Err(SendError::Abandoned)).map_err(|error| {
+            SendError::Unsent(match error {
+                SendError::Unsent(cause) | SendError::OutcomeUnknown(cause) => cause,
+                SendError::NoMemory | SendError::TooLarge => "its response is too large".into(),
+                SendError::Abandoned => NO_RESPONSE.into(),
+            })
+        })
     }
 
     pub async fn send(
