@@ -35,10 +35,11 @@ build_program() {
     program=$(target_directory)/$1/mangrove
 }
 
-# Usage: build_benchmark NAME. Prints the path of its executable.
-build_benchmark() {
-    cargo bench --locked --no-run -p mangrove-benches --bench "$1" --message-format json-render-diagnostics |
-        sed -n 's/.*"kind":\["bench"\].*"executable":"\([^"]*\)".*/\1/p'
+# Usage: build_with_benchmarks NAME... Prints `--NAME=EXECUTABLE` for `mangrove` and each of these benchmarks.
+# Separate builds would compile most crates twice, because the benchmarks enable further features of two dependencies.
+build_with_benchmarks() {
+    cargo build --release --locked -p mangrove -p mangrove-benches --bin mangrove "${@/#/--bench=}" --message-format json-render-diagnostics |
+        sed -n 's/.*"name":"\([^"]*\)".*"executable":"\([^"]*\)".*/--\1=\2/p'
 }
 
 # Usage: install_clients DIRECTORY. Builds both packages, and installs them there. Python then imports from there.

@@ -389,14 +389,16 @@ step_applications() {
 
 tools_benchmarks() {
     if [ -x "$shared/current-peers" ]; then PATH=$("$shared/current-peers" "$cache/peers"):$PATH; fi
-    require python3 etcd nats-server redis-server redis-benchmark redis-cli wrk
+    require python3 etcd etcdctl etcdutl nats-server redis-server redis-benchmark redis-cli wrk node rsync zstd
+    require_python_packages benchmarks aiohttp==3.14.5 hiredis==3.5.0 nats-py==2.17.0 redis==8.2.1
+    export NODE_PATH=${NODE_PATH:-/usr/share/nodejs}
+    node --require redis --eval '' 2>/dev/null || install_from_debian node-redis || unavailable "node-redis is not in NODE_PATH"
 }
 step_benchmarks() {
-    local cluster peers
-    build_program release
-    cluster=$(build_benchmark cluster)
-    peers=$(build_benchmark peers)
-    python3 -B benches/publish measure --release "$program" --cluster "$cluster" --peers "$peers"
+    local programs
+    build_with_benchmarks cluster peers features >"$scratch/programs"
+    mapfile -t programs <"$scratch/programs"
+    python3 -B benches/publish measure "${programs[@]}"
 }
 
 step_msrv() {

@@ -52,7 +52,7 @@ install_tool() {
     cargo-nextest) install_cargo_tool "$1" 0.9.148 ;;
     chromedriver) install_from_debian chromium-driver ;;
     consul) install_from_conda "$1" consul=1.7 ;;
-    debootstrap | docker-compose | openssl | strace | wrk) install_from_debian "$1" ;;
+    debootstrap | docker-compose | openssl | rsync | strace | wrk | zstd) install_from_debian "$1" ;;
     etcd | etcdctl) install_from_conda "$1" etcd=3.4 ;;
     garage) install_from_conda "$1" garage=2.2 ;;
     haproxy) install_haproxy ;;

@@ -14,9 +14,10 @@ from benchmarks import BENCHMARKS
 from measure import MeasurementError, describe_setup, measure
 
 PROGRAMS = {
-    "release": "mangrove, built with the profile release",
+    "mangrove": "the program, built with the profile release",
     "cluster": "the executable of the benchmark cluster",
     "peers": "the executable of the benchmark peers",
+    "features": "the executable of the benchmark features",
 }
 # The saved results change only when a run is complete. Until then, this file has the finished benchmarks.
 UNFINISHED_RUN = Path("target/unfinished-benchmarks.json")

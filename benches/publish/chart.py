@@ -1,4 +1,4 @@
-"""Draws the README's chart, which compares three members with the better of etcd and NATS."""
+"""Draws the README's chart, which compares three members with etcd and with NATS."""
 
 import math
 from html import escape
@@ -9,17 +9,19 @@ from tables import HEADLINES, peer_title
 
 WIDTH = 750
 TOP = 84
-ROW_HEIGHT = 28
-AXIS_LEFT = 250
-AXIS_RIGHT = 520
+BAR_PITCH = 15
+ROW_HEIGHT = 2 * BAR_PITCH + 8
+AXIS_LEFT = 270
+AXIS_RIGHT = 550
 # The logarithmic axis ends at this ratio and at its inverse.
-RATIO_MAX = 4
-TICKS = {0.25: "1/4", 0.5: "1/2", 1: "equal", 2: "2", 4: "4"}
+RATIO_MAX = 8
+TICKS = {0.125: "1/8", 0.25: "1/4", 0.5: "1/2", 1: "equal", 2: "2", 4: "4", 8: "8"}
 STYLE = """
 svg { --sheet: #fff; --ink: #1f2328; --quiet: #59636e; --line: #d1d9e0; --win: #2f8f6b; --loss: #d9822b; }
 @media (prefers-color-scheme: dark) { svg { --sheet: #0d1117; --ink: #e6edf3; --quiet: #9198a1; --line: #3d444d; } }
 text { font: 14px system-ui, sans-serif; fill: var(--ink); }
 .title { font-size: 17px; font-weight: 650; }
+.verdict { font-size: 12px; }
 .quiet { font-size: 12px; fill: var(--quiet); }
 .sheet { fill: var(--sheet); stroke: var(--line); }
 .grid { stroke: var(--line); }
@@ -47,54 +49,53 @@ def verdict(ratio: Ratio) -> str:
     return f"{1 / ratio.value:.1f} times worse than {peer}"
 
 
-def row(top: int, figure: Figure, ratio: Ratio) -> list[str]:
+def bar(middle: int, ratio: Ratio) -> list[str]:
     left, right = sorted([position(1), position(ratio.value)])
     style = "win" if ratio.value >= 1 else "loss"
-    middle = top + ROW_HEIGHT // 2
     return [
-        text(16, middle + 5, figure.title),
-        f'<rect x="{left}" y="{middle - 8}" width="{right - left:.1f}" height="16" class="{style}"/>',
+        f'<rect x="{left}" y="{middle - 6}" width="{right - left:.1f}" height="12" class="{style}"/>',
         f'<path d="M{position(ratio.low)} {middle}H{position(ratio.high)}" class="range"/>',
-        text(AXIS_RIGHT + 10, middle + 5, verdict(ratio)),
+        text(AXIS_RIGHT + 10, middle + 4, verdict(ratio), "verdict"),
     ]
 
 
-def headline_ratios(results: Results) -> list[tuple[Figure, Ratio]]:
-    return [(figure, ratio) for figure in HEADLINES if (ratio := figure.ratio(results))]
+def row(top: int, figure: Figure, results: Results) -> list[str]:
+    middle = top + ROW_HEIGHT // 2
+    parts = [f'<path d="M16 {top}H{WIDTH - 16}" class="grid"/>', text(16, middle + 5, figure.title)]
+    for index, ratio in enumerate(figure.ratios(results)):
+        parts += bar(middle - BAR_PITCH // 2 + BAR_PITCH * index, ratio)
+    return parts
 
 
 def describe(results: Results) -> str:
     """Returns the chart's alternative text."""
-    return ". ".join(f"{figure.title}: {verdict(ratio)}" for figure, ratio in headline_ratios(results))
+    return ". ".join(f"{figure.title}: {', '.join(map(verdict, figure.ratios(results)))}" for figure in HEADLINES)
 
 
 def draw(results: Results) -> str:
-    ratios = headline_ratios(results)
-    bottom = TOP + ROW_HEIGHT * len(ratios)
+    bottom = TOP + ROW_HEIGHT * len(HEADLINES)
     height = bottom + 70
     version = results.setup.versions["mangrove"]
     peers = f"{peer_title(results, 'etcd')} and {peer_title(results, 'nats')}"
+    notes = [
+        "NATS waits for the disk only in the first four rows. Mangrove and etcd always do.",
+        'Bars are medians, and lines are ranges. "About equal" means that the ranges overlap.',
+        f"Measured on {results.setup.machine}.",
+    ]
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" role="img">',
         f"<title>{escape(describe(results))}</title>",
         f"<style>{STYLE}</style>",
         f'<rect x="0.5" y="0.5" width="{WIDTH - 1}" height="{height - 1}" rx="6" class="sheet"/>',
-        text(16, 30, f"Three members against the better of {peers}", "title"),
-        text(16, 50, f"Mangrove {version} with sled. In every system, a write waits for two nodes.", "quiet"),
+        text(16, 30, f"Three members against {peers}", "title"),
         text(
-            16,
-            bottom + 22,
-            "NATS waits for the disk only in the rows of durable writes. Mangrove and etcd always do.",
-            "quiet",
+            16, 50, f"Mangrove {version} with default settings. In every system, a write waits for two nodes.", "quiet"
         ),
-        text(
-            16, bottom + 40, 'Bars are medians, and lines are ranges. "About equal" means that they overlap.', "quiet"
-        ),
-        text(16, bottom + 58, f"Measured on {results.setup.machine}. etcd was not run with 256 clients.", "quiet"),
+        *(text(16, bottom + 22 + 18 * index, note, "quiet") for index, note in enumerate(notes)),
     ]
     for tick, label in TICKS.items():
         parts.append(text(position(tick), TOP - 6, label, "quiet", "middle"))
         parts.append(f'<path d="M{position(tick)} {TOP}V{bottom}" class="grid"/>')
-    for index, (figure, ratio) in enumerate(ratios):
-        parts += row(TOP + ROW_HEIGHT * index, figure, ratio)
+    for index, figure in enumerate(HEADLINES):
+        parts += row(TOP + ROW_HEIGHT * index, figure, results)
     return "\n".join([*parts, "</svg>\n"])

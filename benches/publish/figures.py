@@ -5,7 +5,7 @@ from statistics import median
 
 from results import Results
 
-PEER_NAMES = {"etcd": "etcd", "nats": "NATS", "redis": "Redis"}
+PEER_NAMES = {"etcd": "etcd", "nats": "NATS", "redis": "Redis", "rsync": "rsync", "git": "Git", "tar": "tar"}
 
 
 def format_number(value: float) -> str:
@@ -26,12 +26,16 @@ def format_values(values: list[float], scale: float = 1) -> str:
 
 @dataclass(frozen=True)
 class Ratio:
-    """How many times better Mangrove is than its best peer. The range pairs the extreme runs of both."""
+    """How many times better Mangrove is than a peer. The range pairs the extreme runs of both."""
 
     peer: str
     value: float
     low: float
     high: float
+
+    def __str__(self) -> str:
+        """Rounds to two significant digits."""
+        return format_number(float(f"{self.value:.2g}"))
 
 
 @dataclass(frozen=True)
@@ -55,10 +59,10 @@ class Figure:
     def cell(self, results: Results, subject: str = "") -> str:
         return format_values(self.values(results, subject), self.scale)
 
-    def ratio(self, results: Results) -> Ratio | None:
-        """Compares the default engine in the README's build. Returns `None` if no peer has a ratio."""
+    def ratios(self, results: Results) -> list[Ratio]:
+        """Compares the default engine with each peer that was measured."""
         if not self.has_ratio:
-            return None
+            return []
         ours = self.values(results, "sled")
         ratios = []
         for peer in PEER_NAMES:
@@ -67,7 +71,11 @@ class Figure:
                 continue
             top, bottom = (ours, theirs) if self.is_higher_better else (theirs, ours)
             ratios.append(Ratio(peer, median(top) / median(bottom), min(top) / max(bottom), max(top) / min(bottom)))
-        return min(ratios, key=lambda ratio: ratio.value, default=None)
+        return ratios
+
+    def ratio(self, results: Results) -> Ratio | None:
+        """Compares the default engine with the best peer."""
+        return min(self.ratios(results), key=lambda ratio: ratio.value, default=None)
 
 
 def rate(title: str, unit: str, benchmark: str, metric: str) -> Figure:

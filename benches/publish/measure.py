@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks import Benchmark
 from results import Measurement, Samples, Setup
 
-COMMAND_TIMEOUT_SECONDS = 1800
+COMMAND_TIMEOUT_SECONDS = 3600
 MEASURED_SOURCES = ["Cargo.toml", "Cargo.lock", "crates", "benches/benches", "benches/src", "benches/redis.sh"]
 VERSION_COMMANDS = {"etcd": "etcd", "nats": "nats-server", "redis": "redis-server", "rust": "rustc"}
 
@@ -52,7 +52,7 @@ def describe_machine() -> str:
 
 def describe_setup(programs: dict[str, str]) -> Setup:
     versions = {name: version_of(program) for name, program in VERSION_COMMANDS.items()}
-    versions["mangrove"] = version_of(programs["release"])
+    versions["mangrove"] = version_of(programs["mangrove"])
     if output_of("git", "status", "--porcelain", "--", *MEASURED_SOURCES):
         raise MeasurementError("the results name a commit, so commit the changes to the measured code first")
     commit = output_of("git", "rev-parse", "--short", "HEAD").strip()

@@ -4,6 +4,8 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+from features import SEPARATOR
+
 # A subject, a metric and a value. The subject is empty if the program measures only one.
 Sample = tuple[str, str, float]
 
@@ -24,6 +26,15 @@ def numbers(document: dict[str, Any], path: str = "") -> Iterator[tuple[str, flo
 def cluster(output: str) -> Iterator[Sample]:
     for line in json_lines(output):
         yield "", line["metric"], line["value"]
+
+
+def features(output: str) -> Iterator[Sample]:
+    """The samples follow the program's table."""
+    for line in output.splitlines():
+        if line.startswith("{"):
+            row = json.loads(line)
+            metric = SEPARATOR.join(str(row[part]) for part in ("case", "step", "size", "unit"))
+            yield row["system"], metric, row["value"]
 
 
 def repair(output: str) -> Iterator[Sample]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
+import features
 from figures import PEER_NAMES, Figure, rate
 from results import Results
 
@@ -21,6 +22,32 @@ WRITES = [
     Figure("Their p99", "ms", "writes-256", "p99 latency, ms"),
     Figure("The longest of them", "ms", "writes-256", "longest write, ms"),
     Figure("CPU time of all nodes for each", "µs", "writes-256", "CPU time of all nodes, µs/write"),
+]
+
+PARAMETERS = {"default": "The default", "r=1": "`r=1`, which skips the read", "w=1": "`w=1`, which waits for one node"}
+PARAMETER_COSTS = [
+    rate("On one machine", "writes", "near-writes", "writes/s"),
+    Figure("CPU time of all nodes for each", "µs", "near-writes", "CPU time of all nodes, µs/write"),
+    Figure("Median latency with a round trip of 80 ms", "ms", "distant-writes", "median latency, ms"),
+    Figure("Its p99", "ms", "distant-writes", "p99 latency, ms"),
+]
+
+COMPARE_AND_SET = rate("Compare-and-set, 32 keys", "writes", "conditions", "distinct-32: successes/s")
+FAILOVER = Figure("Its longest wait after kill -9", "ms", "conditions", "kill: longest pause of one client, ms")
+CONDITIONS = [
+    COMPARE_AND_SET,
+    Figure("Its p99", "ms", "conditions", "distinct-32: p99 latency, ms"),
+    Figure("Its median with a round trip of 80 ms", "ms", "distant-conditions", "distinct-32: median latency, ms"),
+    FAILOVER,
+    Figure("The longest time without any success", "ms", "conditions", "kill: longest pause of all clients, ms"),
+    Figure(
+        "32 clients increment one key",
+        "increments/s",
+        "conditions",
+        "one-key-linearizable: successes/s",
+        is_higher_better=True,
+    ),
+    Figure("Lost increments", "", "conditions", "one-key-linearizable: lost updates", has_ratio=False),
 ]
 
 REFILL = rate("Refill of 1,000,000 keys", "keys", "recovery", "RecoveryRate(Refill, 500)")
@@ -52,7 +79,7 @@ COSTS = [
     DISK,
 ]
 
-HEADLINES = [REFILL, CHANGED, KILLED, START, WRITES_32, WRITES_256, IDLE_CPU, MEMORY, DISK]
+HEADLINES = [WRITES_32, WRITES_256, COMPARE_AND_SET, FAILOVER, REFILL, CHANGED, KILLED, START, IDLE_CPU, MEMORY, DISK]
 
 REDIS = [
     rate("GET", "requests", "redis", "durable GET"),
@@ -152,7 +179,7 @@ def comparison(results: Results, figures: list[Figure], systems: Mapping[str, st
     for figure in figures:
         ratio = figure.ratio(results)
         cells = [figure.cell(results, system) for system in systems]
-        rows.append([figure.label, *cells, f"{ratio.value:#.2g}" if ratio else ""])
+        rows.append([figure.label, *cells, str(ratio) if ratio else ""])
     return table(results, [figure.benchmark for figure in figures], rows)
 
 
@@ -204,11 +231,15 @@ def blocks(results: Results) -> dict[str, str]:
     etcd = peer_title(results, "etcd")
     nats = peer_title(results, "nats")
     systems = engines | {"etcd": etcd, "nats": f"{nats} without fsync"}
+    durable_peers = {"etcd": etcd, "nats": f"{nats} with fsync"}
     followers = [["200 real followers", ""], *([figure.label, figure.cell(results)] for figure in FOLLOWERS)]
     simulated_header = ["10,000 simulated followers", "Tree", "Central broadcaster"]
     return {
         "run": describe_run(results),
-        "writes": comparison(results, WRITES, engines | {"etcd": etcd, "nats": f"{nats} with fsync"}),
+        "writes": comparison(results, WRITES, engines | durable_peers),
+        "parameters": cases(results, "", PARAMETERS, PARAMETER_COSTS),
+        "conditions": comparison(results, CONDITIONS, {"sled": "sled"} | durable_peers),
+        "features": table(results, ["features"], features.rows(results)),
         "recovery": comparison(results, RECOVERY, systems) + "\n\n" + describe_failures(results),
         "costs": comparison(results, COSTS, systems),
         "repair": cases(results, "Differing keys", REPAIR_CASES, REPAIR),
@@ -217,5 +248,5 @@ def blocks(results: Results) -> dict[str, str]:
         "reconciliation": cases(results, "Method", METHODS, RECONCILIATION),
         "followers": table(results, ["followers"], followers),
         "simulated-followers": pairs(results, "simulated-followers", simulated_header, SIMULATED_FOLLOWERS),
-        "members": pairs(results, "members", ["", "16 members", "256 members"], MEMBERS),
+        "members": pairs(results, "members", ["", "16 members", "128 members"], MEMBERS),
     }

@@ -6,6 +6,7 @@ import unittest
 from pathlib import Path
 
 import chart
+import features
 import pages
 import results
 from benchmarks import BENCHMARKS
@@ -73,3 +74,17 @@ class FiguresTest(unittest.TestCase):
 
     def test_overlapping_ranges_are_no_win(self):
         self.assertEqual(self.verdict(True, sled=[9, 20, 21], nats=[8, 9, 10]), "about equal to NATS")
+
+    def test_feature_is_compared_with_the_cheapest_peer_at_the_larger_size(self):
+        samples = {
+            "sled": {
+                "c | get | 1 | µs": [9],
+                "c | get | 2 | µs": [1],
+                "c | put | 2 | µs": [8],
+                "c | own | 2 | µs": [1],
+            },
+            "etcd": {"c | get | 1 | µs": [1], "c | get | 2 | µs": [3], "c | put | 2 | µs": [4]},
+            "redis": {"c | put | 2 | µs": [2]},
+        }
+        measured = results.Results(results.Setup("", "", "", {}), "", {"features": results.Measurement("", 0, samples)})
+        self.assertEqual(features.rows(measured)[1:], [["`c`", "1 of 2", "3: get (etcd)", "0.25: put (Redis)"]])
