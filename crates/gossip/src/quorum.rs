@@ -19,6 +19,13 @@ pub fn write_bytes(key: &Key, entry: &Entry) -> usize {
     key.as_bytes().len() + entry.estimated_size()
 }
 
+/// Returns the approximate size of a key and its context in a frame.
+pub(crate) fn context_bytes(key: &Key, context: &Context) -> usize {
+    /// The encoded size of a writer with its timestamp.
+    const DOT_BYTES: usize = 18;
+    key.as_bytes().len() + (1 + context.writer_count()) * DOT_BYTES
+}
+
 /// Returns the digest that members use to compare their entries for a key. An absent entry has the digest 0.
 pub fn entry_digest(key: &Key, stored_entry: Option<&Entry>, digest_key: &DigestKey) -> u128 {
     stored_entry.map_or(0, |entry| entry.digest(key, digest_key))

@@ -10,14 +10,12 @@ use model::{Context, Entry, HowMany, Key, SpanRef};
 use storage::Store;
 
 use crate::core::{CoreResponse, Event, QuorumBatch, ReplyId};
-use crate::quorum::{BatchItems, GROUP_BYTES_MAX, QuorumError, write_bytes};
+use crate::quorum::{BatchItems, GROUP_BYTES_MAX, QuorumError, context_bytes, write_bytes};
 
 /// The timeouts within a group differ by at most this much. The longest one applies.
 const TIMEOUT_SPREAD_MAX: Duration = Duration::from_millis(10);
 /// A write looks for company only in this many of the latest groups.
 const OPEN_GROUPS_MAX: usize = 16;
-/// The encoded size of a writer with its timestamp.
-const DOT_BYTES: usize = 18;
 
 /// Returns whether a write may join a group. Any other needs a single request, which can carry a patch or start a session.
 pub fn fits_group(key: &Key, entry: &Entry, store: &Store) -> bool {
@@ -58,7 +56,7 @@ impl GroupItem for Entry {
 
 impl GroupItem for Context {
     fn bytes(&self, key: &Key) -> usize {
-        key.as_bytes().len() + (1 + self.writer_count()) * DOT_BYTES
+        context_bytes(key, self)
     }
 
     fn into_batch(items: Vec<(Key, Self)>) -> BatchItems {

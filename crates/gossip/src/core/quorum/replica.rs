@@ -9,10 +9,9 @@ use super::QuorumContext;
 use crate::core::local::LocalNode;
 use crate::core::rumors::ENTRY_BYTES_MAX;
 use crate::core::{Action, Env, PendingOp, ingest, sessions};
-use crate::policy::write_groups::GroupItem;
 use crate::quorum::{
     BatchEntries, BatchItems, BatchKeys, BatchRequest, KeyBounds, KeyOperation, KeyPage, KeyRequest,
-    KeyResponse, entry_digest,
+    KeyResponse, context_bytes, entry_digest,
 };
 use crate::rules::Rule;
 use crate::wire::Frame;
@@ -166,7 +165,7 @@ fn serve_reads(to: NodeId, request_id: u64, reads: &[(Key, Context)], node: &mut
         let Ok(entry) = env.store.get(key) else { continue };
         let entry = entry.unwrap_or_default();
         let size = entry.estimated_size();
-        let context_size = entry.context().bytes(key);
+        let context_size = context_bytes(key, entry.context());
         read_bytes += size;
         if known.includes(entry.context()) {
             *is_confirmed = true;
