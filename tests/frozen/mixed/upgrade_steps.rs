@@ -15,11 +15,11 @@ const NEW: &str = env!("CARGO_BIN_EXE_mangrove");
 const MEMBERS: usize = 3;
 const FOLLOWER: usize = MEMBERS;
 
-/// Fails if the changelog has no step with this title for the current version.
+/// Fails if the changelog has no step with this title since the previous release.
 #[track_caller]
 fn step(title: &str) {
-    let section = include_str!("../../../CHANGELOG.md").split("\n## ").nth(1).unwrap();
-    assert!(section.contains(&format!("\n- **{title}.**")), "the changelog has no step {title:?}");
+    let (changes, _) = include_str!("../../../CHANGELOG.md").split_once("\n## 0.13.0\n").unwrap();
+    assert!(changes.contains(&format!("\n- **{title}.**")), "the changelog has no step {title:?}");
 }
 
 /// The members of `mangrove init`, each on a loopback address of its own, and one follower.
