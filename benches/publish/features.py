@@ -8,13 +8,13 @@ SEPARATOR = " | "
 
 
 def steps_by_case(results: Results) -> dict[str, dict[str, Ratio]]:
-    """Compares each step that a peer has too, at the case's larger size. A cost of zero has no ratio."""
-    samples = results.benchmarks["features"].samples
-    cases: dict[str, dict[str, Ratio]] = {}
+    """Compares each step that a peer has too, at the case's larger size. A step that costs sled nothing has no ratio."""
+    costs = results.benchmarks["features"].samples["sled"]
     # The larger size of a step comes later, and replaces the smaller one.
-    for metric in samples["sled"]:
-        case, step, _, _ = metric.split(SEPARATOR)
-        if any(0 in metrics.get(metric, []) for metrics in samples.values()):
+    metrics = {tuple(metric.split(SEPARATOR)[:2]): metric for metric in costs}
+    cases: dict[str, dict[str, Ratio]] = {}
+    for (case, step), metric in metrics.items():
+        if 0 in costs[metric]:
             continue
         ratio = Figure(step, "", "features", metric).ratio(results)
         if ratio is not None:

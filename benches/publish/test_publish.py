@@ -88,3 +88,11 @@ class FiguresTest(unittest.TestCase):
         }
         measured = results.Results(results.Setup("", "", "", {}), "", {"features": results.Measurement("", 0, samples)})
         self.assertEqual(features.rows(measured)[1:], [["`c`", "1 of 2", "3: get (etcd)", "0.25: put (Redis)"]])
+
+    def test_step_that_is_free_only_in_the_peer_counts_as_lost(self):
+        samples = {
+            "sled": {"c | bytes | 2 | B": [3], "c | events | 1 | 1": [1], "c | events | 2 | 1": [0]},
+            "etcd": {"c | bytes | 2 | B": [0], "c | events | 1 | 1": [5], "c | events | 2 | 1": [0]},
+        }
+        measured = results.Results(results.Setup("", "", "", {}), "", {"features": results.Measurement("", 0, samples)})
+        self.assertEqual(features.rows(measured)[1:], [["`c`", "0 of 1", "0: bytes (etcd)", "0: bytes (etcd)"]])
