@@ -51,21 +51,18 @@ CONDITIONS = [
 ]
 
 REFILL = rate("Refill of 1,000,000 keys", "keys", "recovery", "RecoveryRate(Refill, 500)")
-CHANGED = rate("Catch-up of 100,000 changes", "keys", "recovery", "RecoveryRate(Changed, 500)")
-KILLED = rate("100,000 new keys after kill -9", "keys", "recovery", "RecoveryRate(Killed, 500)")
 START = Figure("Time of a clean start", "s", "recovery", "CleanStart", scale=1e-3)
 RECOVERY = [
     REFILL,
     Figure("The clients' p99", "ms", "recovery", "ClientP99(Refill, 500)"),
-    CHANGED,
+    rate("Catch-up of 100,000 changes", "keys", "recovery", "RecoveryRate(Changed, 500)"),
     Figure("The clients' p99", "ms", "recovery", "ClientP99(Changed, 500)"),
-    KILLED,
+    rate("100,000 new keys after kill -9", "keys", "recovery", "RecoveryRate(Killed, 500)"),
     Figure("The clients' p99", "ms", "recovery", "ClientP99(Killed, 500)"),
     START,
 ]
 
 IDLE_CPU = Figure("Idle CPU time, 100,000 keys", "ms/s for all nodes", "idle", "IdleCpu")
-MEMORY = Figure("Memory, 1,000,000 keys", "MiB for each node", "recovery", "Memory")
 DISK = Figure("Disk space, 1,000,000 keys", "bytes for each key", "recovery", "DiskPerRow")
 COSTS = [
     # The benchmark polls NATS more slowly than the others, so a ratio would flatter Mangrove.
@@ -75,11 +72,12 @@ COSTS = [
     Figure("The same with 1,000,000 keys, during Mangrove's daily scrub", "", "recovery", "IdleCpu"),
     Figure("Idle traffic, 100,000 keys", "B/s for all nodes", "idle", "IdleBytes"),
     Figure("Memory, 100,000 keys", "MiB for each node", "idle", "Memory"),
-    MEMORY,
+    Figure("Memory, 1,000,000 keys", "MiB for each node", "recovery", "Memory"),
     DISK,
 ]
 
-HEADLINES = [WRITES_32, WRITES_256, COMPARE_AND_SET, FAILOVER, REFILL, CHANGED, KILLED, START, IDLE_CPU, MEMORY, DISK]
+# The methods for the catch-ups and the memory put etcd at a disadvantage, which a bar cannot explain.
+HEADLINES = [WRITES_32, WRITES_256, COMPARE_AND_SET, FAILOVER, REFILL, START, IDLE_CPU, DISK]
 
 REDIS = [
     rate("GET", "requests", "redis", "durable GET"),
