@@ -1,7 +1,7 @@
 //! States the results of `mangrove bench repair` in a few sentences, which precede the table.
 
 use super::report::format_duration;
-use super::results::{CaseResult, REFILL_PATTERN};
+use super::results::{CaseResult, REFILL_PATTERN, to_millis};
 use crate::output::{format_bytes, format_count};
 
 /// Describes the largest repair and the refill. Of several methods and round trips, it describes the first.
@@ -30,19 +30,22 @@ fn describe_repair(row: &CaseResult) -> String {
     let keys = format_count(row.case.key_count);
     let traffic = format_bytes(row.median("bytes_total") as u64);
     let distance = match row.case.rtt {
-        Some(rtt) if !rtt.is_zero() => format!(" over a round trip of {} ms", rtt.as_millis()),
+        Some(rtt) if !rtt.is_zero() => format!(" over a round trip of {} ms", to_millis(rtt)),
         _ => String::new(),
     };
-    let Some(ratio) = describe_ratio(row) else {
-        let duration = format_duration(row.median("wall_ms"));
-        return format!("Comparing {keys} equal keys{distance} took {duration} and {traffic} of traffic.");
-    };
-    format!(
-        "Repairing {} of {keys} keys{distance} took {}. The nodes sent {traffic}, which is {ratio} of sending only \
-         what each one lacked.",
-        format_count(row.case.differing_count),
-        describe_speed(row),
-    )
+    let load = if row.case.request_rate > 0 { " and the clients' new writes" } else { "" };
+    match describe_ratio(row) {
+        Some(ratio) if row.case.differing_count > 0 => format!(
+            "Repairing {} of {keys} keys{load}{distance} took {}. The nodes sent {traffic}, which is {ratio} of \
+             sending only what each one lacked.",
+            format_count(row.case.differing_count),
+            describe_speed(row),
+        ),
+        _ => {
+            let duration = format_duration(row.median("wall_ms"));
+            format!("Comparing {keys} equal keys{load}{distance} took {duration} and {traffic} of traffic.")
+        }
+    }
 }
 
 fn describe_speed(row: &CaseResult) -> String {
@@ -74,5 +77,24 @@ mod tests {
         );
         assert!(describe(&rows[4..]).contains("keys over a round trip of 80 ms took"));
         assert_eq!(describe(&rows[1..2]), "Comparing 1,000,000 equal keys took 1.5 ms and 500 B of traffic.");
+    }
+
+    #[test]
+    fn writes_of_clients_do_not_count_as_differing_keys() {
+        let mut row = example_case_result(1_000, 1);
+        row.case.differing_count = 0;
+        row.case.request_rate = 500;
+        let text = describe(&[row]);
+        assert!(
+            text.starts_with("Comparing 1,000,000 equal keys and the clients' new writes took"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn round_trip_keeps_its_fraction_of_a_millisecond() {
+        let mut row = example_case_result(1_000, 1);
+        row.case.rtt = Some(Duration::from_micros(500));
+        assert!(describe(&[row]).contains("over a round trip of 0.5 ms"));
     }
 }

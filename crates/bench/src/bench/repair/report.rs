@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::args::RepairArgs;
-use super::results::CaseResult;
+use super::results::{CaseResult, to_millis};
 use crate::error::CliError;
 use crate::output::{self, Colour, Screen, TableCell, format_bytes};
 
@@ -111,7 +111,7 @@ fn table_cells(row: &CaseResult) -> Vec<TableCell> {
         TableCell::coloured(Colour::Bold, row.case.differing_count.to_string()),
         TableCell::plain(row.case.divergence_pattern),
         TableCell::plain(method),
-        TableCell::plain(row.case.rtt.map_or("-".to_owned(), |rtt| format!("{} ms", rtt.as_millis()))),
+        TableCell::plain(row.case.rtt.map_or("-".to_owned(), |rtt| format!("{} ms", to_millis(rtt)))),
         TableCell::plain(row.median("round_trips").to_string()),
         // `bytes_find` is the "diff" column, and `bytes_names` is the "offers" column.
         TableCell::plain(format_median_bytes("bytes_find")),

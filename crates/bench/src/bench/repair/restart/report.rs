@@ -112,7 +112,7 @@ impl RestartResult {
             TableCell::coloured(Colour::Bold, case.differing_count.to_string()),
             TableCell::plain(case.divergence_pattern),
             TableCell::plain(case.requested_method),
-            TableCell::plain(format!("{} ms", case.rtt.unwrap_or_default().as_millis())),
+            TableCell::plain(format!("{} ms", to_millis(case.rtt.unwrap_or_default()))),
         ];
         cells.extend(TIMES.map(|(_, _, read)| TableCell::plain(self.format_median_time(read))));
         if case.request_rate > 0 {
