@@ -24,6 +24,8 @@ pub(crate) enum Case {
     SyncAbandoned,
     /// A follower's disk is full while it has a second store for a reset.
     DiskFullDuringReset,
+    /// Followers need a reset, and the first member that the operator tries refuses writes.
+    ResetAtAnotherMember,
     /// A relay's former upstream has become its child, and reports the relay as gone.
     RelaysSwapped,
     /// A follower drops an expired entry that its upstream lacks, before garbage collection would.

@@ -112,9 +112,22 @@ impl World {
         }
         if let Some((host, replaces, exemption)) = reset {
             self.ledger.exemptions.record(exemption);
-            self.reset_followers(host, replaces);
+            self.reset_followers(self.writable_peer(host).unwrap_or(host), replaces);
         }
         !needs_seeds.is_empty() || !needs_wipe.is_empty() || needs_slots || reset.is_some()
+    }
+
+    /// Returns another member of the host's cluster if the host refuses writes, as it does with a wrong clock.
+    fn writable_peer(&self, host: HostId) -> Option<HostId> {
+        if self.accepts_writes(host) {
+            return None;
+        }
+        let cluster = self.hosts.get(&host)?.member()?.cluster;
+        let peer =
+            self.ready_members().find(|(id, peer)| peer.cluster == cluster && self.accepts_writes(*id));
+        #[cfg(test)]
+        crate::cases::Case::ResetAtAnotherMember.mark_if(|| peer.is_some());
+        peer.map(|(id, _)| id)
     }
 
     /// Returns whether none of a follower's seeds is a ready member that it could follow.

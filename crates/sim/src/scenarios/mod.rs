@@ -193,7 +193,7 @@ impl World {
         self.run_for(secs(3))
     }
 
-    fn accepts_writes(&self, host: HostId) -> bool {
+    pub(crate) fn accepts_writes(&self, host: HostId) -> bool {
         self.refusal_reason(host, /* is_write */ true).is_none()
     }
 

@@ -64,6 +64,7 @@ fn seeds_reach_their_cases_without_violations() {
         (Case::TtlUpdateAndDeleteRemoved, typed(3_099_362, 0)),
         (Case::RelaysSwapped, retimed(unpadded(typed(9_001_535, 5)), 190)),
         (Case::DotOnlyInToken, retimed(plain(68_000_180, 0), 4)),
+        (Case::ResetAtAnotherMember, typed(180, 5)),
     ];
     let (mut failures, mut exemptions) = (Vec::new(), ExemptionCounts::default());
     for (case, plan) in runs {
