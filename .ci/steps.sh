@@ -5,9 +5,9 @@ source .ci/tests.sh
 
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts figures build tiers test slow clippy)
-default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers doc)
-release_steps=(heavy seeds fuzz optimized upgrade production chaos recovery cuts regions applications:{faults,crowd} fjall long:{sim,month,storage,power,system}
-    memory:{sled,fjall} msrv kubernetes source:{compose,release})
+default_steps=(deny advisories site package clients recipes large redis migration nginx metrics chart containers)
+release_steps=(doc api browser heavy seeds fuzz optimized upgrade production chaos recovery cuts regions applications:{faults,crowd} fjall
+    long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
 other_steps=(image search benchmarks)
 # These steps need only CPU time, so they run at the lowest priority while tests wait.
 background_steps=(clippy doc)
@@ -153,7 +153,7 @@ step_recipes() {
 }
 
 tools_api() { require_python_packages schemathesis schemathesis==4.32.5; }
-step_api() { add_to_pool "SCHEMATHESIS=$(command -v schemathesis)"; }
+step_api() { SCHEMATHESIS=$(command -v schemathesis) run_own_tests; }
 
 tools_redis() {
     require redis-cli valkey-server valkey-cli haproxy prometheus-redis-exporter
@@ -178,7 +178,7 @@ step_chart() {
 }
 
 tools_browser() { require chromedriver; }
-step_browser() { add_to_pool; }
+step_browser() { run_own_tests; }
 
 step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --locked --keep-going; }
 

@@ -159,7 +159,7 @@ fn flood(node: &Node, address: SocketAddr, kind: &str, request: &[u8]) {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn member_survives_large_http_requests() {
     let _turn = take_turn();
     let cluster = Cluster::start(2, MEMBER_FLAGS);
