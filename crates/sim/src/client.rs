@@ -221,6 +221,10 @@ impl World {
         }
     }
 
+    pub(crate) fn accepts_writes(&self, host: HostId) -> bool {
+        self.refusal_reason(host, /* is_write */ true).is_none()
+    }
+
     /// Returns the reason why the node refuses client requests, if it does. Mirrors the production service.
     pub(crate) fn refusal_reason(&self, host: HostId, is_write: bool) -> Option<String> {
         let responsive_host = self.hosts.get(&host).filter(|h| h.paused_until <= self.now);

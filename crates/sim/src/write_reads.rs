@@ -51,7 +51,7 @@ impl World {
         let keys =
             keys_to_read(kind, OpRequest { host, key: &key, context_token: context_token.as_ref(), options });
         let needs_others = self.required_members(host, options).is_ok_and(|required| required > 1);
-        if keys.is_empty() || !needs_others || self.refusal_reason(host, /* is_write */ true).is_some() {
+        if keys.is_empty() || !needs_others || !self.accepts_writes(host) {
             return self.execute_on_key(op, key, context_token);
         }
         let Some(member) = self.hosts.get(&host).and_then(|host| host.member()) else { return };

@@ -329,7 +329,7 @@ impl Experiment {
         let started_at = self.world.now;
         let recovery = self.measure_recovery(&fault, HostId(host.0 % MEMBERS + 1))?;
         self.run_until("the member is back", |world| {
-            world.now > started_at + downtime && world.refusal_reason(host, /* is_write */ true).is_none()
+            world.now > started_at + downtime && world.accepts_writes(host)
         })?;
         Ok(recovery)
     }

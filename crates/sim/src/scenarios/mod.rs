@@ -193,10 +193,6 @@ impl World {
         self.run_for(secs(3))
     }
 
-    pub(crate) fn accepts_writes(&self, host: HostId) -> bool {
-        self.refusal_reason(host, /* is_write */ true).is_none()
-    }
-
     fn wait_until_serving(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         for _ in 0..600 {
             if hosts.iter().all(|host| self.accepts_writes(*host)) {
