@@ -20,7 +20,7 @@ jobs:
         # The steps of `default` share one build, so they share a job.
         step: [default, msrv]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/run
         with:
           command: .ci/run --keep-going ${{ matrix.step }}
@@ -34,7 +34,7 @@ jobs:
     # The tests are not known to pass on macOS.
     continue-on-error: true
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/rust
       - run: cargo check --workspace --all-targets --locked
       - run: ulimit -n 4096 && .ci/run test

@@ -16,11 +16,11 @@ jobs:
       SIMULATE_SECONDS: 1800
       FUZZ_SECONDS: 600
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/run
         with:
           command: .ci/run search
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: failure()
         with:
           name: failing-inputs
