@@ -55,7 +55,7 @@ run_tests() {
 
 step_fmt() { cargo fmt --all --check; }
 
-require_python_lints() { require_python_packages lints ruff==0.17.8 mypy==2.5.0; }
+require_python_lints() { require_python_packages lints ruff==0.17.9 mypy==2.5.0; }
 
 step_scripts() {
     require shellcheck
