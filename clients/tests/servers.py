@@ -3,6 +3,7 @@
 import itertools
 import os
 import queue
+import re
 import select
 import socket
 import ssl
@@ -93,8 +94,7 @@ class Cluster:
             flags += " --secret-file secret --require-token --http-cert node.crt --http-key node.key"
         cert = key = None
         if mutual:
-            blocks = read_page("operate/credentials.md").split("## Client certificates")[1].split("```")
-            subprocess.run(["sh", "-ec", blocks[1].removeprefix("sh")], cwd=directory, check=True)
+            self.issue_client_certificate()
             cert = self.environment["MANGROVE_CLIENT_CERT"] = str(directory / "web.crt")
             key = self.environment["MANGROVE_CLIENT_KEY"] = str(directory / "web.key")
             flags += " --http-client-ca clients-ca.crt"
@@ -117,6 +117,10 @@ class Cluster:
             CERTIFICATE_COMMAND.format("node") + " -CA ca.crt -CAkey ca.key "
             "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE"
         )
+
+    def issue_client_certificate(self) -> None:
+        blocks = read_page("operate/credentials.md").split("## Client certificates")[1].split("```")
+        subprocess.run(["sh", "-ec", blocks[1].removeprefix("sh")], cwd=self.directory, check=True)
 
     def add_member(self) -> None:
         """Starts a member that joins the newest one, and adds it to the endpoints of `run`."""
@@ -165,7 +169,10 @@ def start_nginx(cleanup: ExitStack, directory: Path, ports: list[int]) -> str:
 
 
 class Balancer:
-    """Forwards each connection to the next of `ports`. While it is off, it neither accepts nor forwards."""
+    """Forwards each connection to the next of `ports`. While it is off, it neither accepts nor forwards.
+
+    It records the first line of each plain HTTP request, and passes the request to `intercept`, which may delay it.
+    """
 
     def __init__(self, cleanup: ExitStack, *ports: int) -> None:
         self.cleanup = cleanup
@@ -175,6 +182,8 @@ class Balancer:
         self.on = threading.Event()
         self.on.set()
         self.connections = 0
+        self.requests: list[str] = []
+        self.intercept: Callable[[bytes], object] = lambda _: None
         threading.Thread(target=self.accept, daemon=True).start()
 
     def turn_off(self) -> None:
@@ -204,6 +213,9 @@ class Balancer:
                 self.on.wait()
                 if not data:
                     return
+                if line := re.match(rb"[A-Z]+ /\S*(?= HTTP/)", data):
+                    self.requests.append(line[0].decode())
+                    self.intercept(data)
                 (node if source is client else client).sendall(data)
 
 
@@ -267,8 +279,8 @@ def response(status: int, body: str = "", headers: str = "") -> str:
     return f"HTTP/1.1 {status} Mock\r\nConnection: close\r\nContent-Length: {len(body)}\r\n{headers}\r\n{body}"
 
 
-def problem(status: int, name: str) -> str:
-    return response(status, f'{{"type":"urn:mangrove:problem:{name}","detail":"Mock."}}')
+def problem(status: int, name: str, headers: str = "") -> str:
+    return response(status, f'{{"type":"urn:mangrove:problem:{name}","detail":"Mock."}}', headers)
 
 
 class WebServer:

@@ -1,6 +1,7 @@
 """Tests how many connections the clients open, and when they give one up."""
 
 import asyncio
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -123,6 +124,34 @@ def test_cancellation_that_arrives_with_an_event_ends_the_task(node: Cluster, ke
                 assert task.cancelled()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("fault", ["reset", "silence"])
+def test_client_tries_only_one_dead_connection(
+    connect: Connect, node: Cluster, cleanup: ExitStack, key: str, fault: str
+) -> None:
+    machine, together = Balancer(cleanup, *node.ports), threading.Barrier(16)
+    kv = connect(endpoints=machine.url, timeout=60)
+    # Each connection has a thread of its own.
+    dead: set[threading.Thread] = set()
+    tried: list[bytes] = []
+
+    def fill_pool(request: bytes) -> None:
+        dead.add(threading.current_thread())
+        if request.startswith(b"PUT"):
+            together.wait()
+
+    def fail_if_dead(request: bytes) -> None:
+        if threading.current_thread() in dead:
+            tried.append(request)
+            time.sleep(3600 if fault == "silence" else 0)
+            raise ConnectionResetError
+
+    machine.intercept = fill_pool
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(lambda _: kv.put(key, "v"), range(16)))
+    machine.intercept = fail_if_dead
+    assert text(kv, key) == "v" and kv.put(key, "w") and len(tried) <= 1
 
 
 def test_write_avoids_an_idle_connection_that_the_server_has_closed(mock: Mock) -> None:

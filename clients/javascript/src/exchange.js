@@ -9,10 +9,11 @@ import { readText } from "./wire.js";
 /**
  * A repeatable request may be sent again even if a node may have executed it. A stream's body outlasts the exchange.
  * An urgent request waits for no free connection, and even as a write for no longer than `attemptTimeout`.
+ * Once `withdrawn` is aborted, an attempt in flight continues, but no other starts.
  * @template T
  * @typedef {{method: string, target: string, read: (response: Reply) => Promise<T>, repeatable: boolean,
  *   headers?: Record<string, string | undefined>, body?: Uint8Array<ArrayBuffer>, attemptTimeout?: number,
- *   isStream?: boolean, isUrgent?: boolean}} Request
+ *   isStream?: boolean, isUrgent?: boolean, withdrawn?: AbortSignal}} Request
  */
 /**
  * `wait` is the time that a node has to respond. No wait lasts beyond `deadline`, or beyond an abort of `signal`.
@@ -67,6 +68,7 @@ export class Exchanger {
    */
   async exchange(route, request, { wait, deadline, signal }, shouldClose) {
     signal?.throwIfAborted();
+    request.withdrawn?.throwIfAborted();
     this.#closed.throwIfAborted();
     const { reply, abort } = this.#send(route, request, shouldClose);
     let hasEnded = false;
@@ -93,7 +95,7 @@ export class Exchanger {
       } else {
         route.isSuspect = true;
       }
-      abort();
+      abort(hasEnded);
       signal?.throwIfAborted();
       throw connectionError(route.url, error, request.repeatable);
     }

@@ -9,7 +9,9 @@
 /** @typedef {{method: string, headers: Record<string, string>, body?: Uint8Array<ArrayBuffer>}} Message */
 /**
  * Sends a request once to the endpoint `url`, and follows no redirect.
- * @typedef {(url: string, target: string, message: Message) => {reply: Promise<Reply>, abort(): void}} Send
+ * `abort` is told whether the connection has failed, or the caller has given up.
+ * @typedef {(url: string, target: string, message: Message) => {reply: Promise<Reply>, abort(hasFailed: boolean): void}}
+ *   Send
  */
 
 /**

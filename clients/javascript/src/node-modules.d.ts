@@ -59,6 +59,8 @@ declare module "node:http" {
       options: RequestOptions,
       callback?: (error: Error | null, socket?: Socket) => void,
     ): Socket | undefined;
+    freeSockets: Record<string, Socket[]>;
+    on(event: "free", listener: (socket: Socket, options: RequestOptions) => void): this;
     destroy(): void;
   }
   export interface IncomingMessage extends AsyncIterable<Uint8Array> {

@@ -11,6 +11,7 @@ import * as https from "node:https";
 import { resolve } from "node:path";
 import { createSecureContext } from "node:tls";
 import { connect } from "./node-connect.js";
+import { now } from "./time.js";
 import { concatenate } from "./wire.js";
 
 const IDLE_TIMEOUT_MS = 30_000;
@@ -54,6 +55,11 @@ export function createConnections(certificates) {
   const startTls = secure.createConnection.bind(secure);
   plain.createConnection = connector((socket) => socket);
   secure.createConnection = connector((socket, options) => startTls({ ...options, socket }));
+  /** @type {WeakMap<Socket, {since: number, host: string, port: string}>} */
+  const idle = new WeakMap();
+  for (const agent of [plain, secure]) {
+    agent.on("free", (socket, { host, port }) => idle.set(socket, { since: now(), host, port }));
+  }
   /** @type {Map<string, ReturnType<typeof parseEndpoint>>} */
   const endpoints = new Map();
   return {
@@ -65,15 +71,22 @@ export function createConnections(certificates) {
       const [protocol, agent] = isSecure ? [https, secure] : [http, plain];
       /** @type {http.Connecting} */
       const connecting = {};
+      const startedAt = now();
       const request = protocol.request({ host, port, path: prefix + target, method, headers, agent, connecting });
       return {
         reply: new Promise((resolve, reject) => {
           request.on("response", (message) => resolve(new NodeReply(message)));
           request.on("error", reject).end(body);
         }),
-        abort() {
+        abort(hasFailed) {
           request.destroy();
           connecting.controller?.abort();
+          if (!hasFailed) return;
+          // A machine that loses power closes none of its connections, so each would cost another attempt.
+          for (const socket of Object.values(agent.freeSockets).flat()) {
+            const state = idle.get(socket);
+            if (state?.host === host && state.port === port && state.since < startedAt) socket.destroy();
+          }
         },
       };
     },
@@ -104,7 +117,8 @@ function connector(wrap) {
 function parseEndpoint(url) {
   const { protocol, hostname, port, pathname } = new URL(url);
   const host = hostname.replace(/^\[|\]$/g, "");
-  return { isSecure: protocol === "https:", host, port, prefix: pathname.replace(/\/$/, "") };
+  const isSecure = protocol === "https:";
+  return { isSecure, host, port: port || (isSecure ? "443" : "80"), prefix: pathname.replace(/\/$/, "") };
 }
 
 /** @implements {Reply} */

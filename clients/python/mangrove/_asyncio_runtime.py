@@ -4,12 +4,15 @@ import asyncio
 import math
 import socket
 import sys
+import time
+import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from ssl import SSLContext
 from typing import Any, TypeVar
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
+from aiohttp.connector import Connection
 from yarl import URL
 
 from ._asyncio_sync import AsyncioSemaphore, AsyncioSignal, call_in
@@ -64,6 +67,33 @@ class Resolver(AbstractResolver):
         pass
 
 
+class Connector(aiohttp.TCPConnector):
+    """Drops the connections that have been idle since before a request to their endpoint failed.
+
+    A machine that loses power closes none of its connections, so each would cost another attempt.
+    """
+
+    def __init__(self) -> None:
+        # The transport limits the connections, so that a wait for one does not count as the node's silence.
+        super().__init__(limit=0, use_dns_cache=False, resolver=Resolver(), happy_eyeballs_delay=NEXT_ADDRESS_DELAY)
+        self._failed_at: dict[URL, float] = {}
+        self._idle_since = weakref.WeakKeyDictionary[object, float]()
+
+    def record_failure(self, url: URL, started_at: float) -> None:
+        self._failed_at[url.origin()] = max(started_at, self._failed_at.get(url.origin(), started_at))
+
+    async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **keywords: Any) -> Connection:
+        failed_at = self._failed_at.get(req.url.origin(), -math.inf) if self._failed_at else -math.inf
+        while True:
+            connection = await super().connect(req, *arguments, **keywords)
+            protocol = connection.protocol
+            if self._idle_since.get(protocol, math.inf) >= failed_at:
+                break
+            connection.close()
+        connection.add_callback(lambda: self._idle_since.update({protocol: time.monotonic()}))
+        return connection
+
+
 class LoopState:
     """The connections, tasks and other state of one event loop."""
 
@@ -97,12 +127,8 @@ class LoopState:
 
     async def _keep_session(self) -> AsyncGenerator[aiohttp.ClientSession, None]:
         """This is a generator because an event loop closes its generators before it ends."""
-        # The transport limits the connections, so that a wait for one does not count as the node's silence.
-        connector = aiohttp.TCPConnector(
-            limit=0, use_dns_cache=False, resolver=Resolver(), happy_eyeballs_delay=NEXT_ADDRESS_DELAY
-        )
         async with aiohttp.ClientSession(
-            connector=connector,
+            connector=Connector(),
             cookie_jar=aiohttp.DummyCookieJar(),
             skip_auto_headers=("Accept-Encoding", "Content-Type"),
             middlewares=(send_once,),
@@ -133,16 +159,23 @@ class AsyncioRuntime:
         state = self._state()
         if not state.session:
             await self._forget_stopped_loops()
-        request = (state.session or await state.open_session()).request(
+        session = state.session or await state.open_session()
+        location, started_at = URL(url + target, encoded=True), time.monotonic()
+        request = session.request(
             method,
-            URL(url + target, encoded=True),
+            location,
             headers=headers,
             data=body,
             ssl=tls,
             allow_redirects=False,
             timeout=aiohttp.ClientTimeout(connect=timeouts[0], ceil_threshold=math.inf),
         )
-        return AsyncioResponse(await within(timeouts[1], request))
+        try:
+            return AsyncioResponse(await within(timeouts[1], request))
+        except OSError:
+            if isinstance(session.connector, Connector):
+                session.connector.record_failure(location, started_at)
+            raise
 
     def local(self, create: Callable[[], T]) -> T:
         values = self._state().locals

@@ -1,5 +1,6 @@
 """Implements the runtime with threads and `http.client`."""
 
+import math
 import os
 import socket
 import threading
@@ -18,12 +19,15 @@ from ._runtime import ConnectError, Timeouts, spawn_thread
 T = TypeVar("T")
 
 CHUNK_BYTES = 1 << 16
+# A firewall may forget a connection that has been idle for more seconds, without telling either side.
+IDLE_TIMEOUT = 15.0
 
 
 class Connection(HTTPConnection):
     """An established connection to an endpoint, which closes when it is dropped."""
 
     auto_open = False
+    idle_since = 0.0
 
     def __init__(self, url: str, tls: SSLContext, deadline: float) -> None:
         endpoint = urlsplit(url)
@@ -51,10 +55,25 @@ class Connection(HTTPConnection):
         return False
 
 
+class Pool:
+    """The idle connections to one endpoint. It has no lock, which a fork could copy."""
+
+    def __init__(self, connections_max: int) -> None:
+        self.connections = deque[Connection](maxlen=connections_max)
+        # The start of the last request that has failed. A machine that loses power closes none of its connections.
+        self.failed_at = -math.inf
+
+    def take(self) -> Connection | None:
+        trusted_since = max(self.failed_at, time.monotonic() - IDLE_TIMEOUT)
+        with suppress(IndexError):
+            while (connection := self.connections.pop()).idle_since < trusted_since or not connection.is_reusable():
+                connection.close()
+            return connection
+        return None
+
+
 class BlockingResponse:
-    def __init__(
-        self, response: HTTPResponse, connection: Connection, sock: socket.socket, pool: deque[Connection]
-    ) -> None:
+    def __init__(self, response: HTTPResponse, connection: Connection, sock: socket.socket, pool: Pool) -> None:
         self.status = response.status
         self.headers: Mapping[str, str] = {name.lower(): value for name, value in response.headers.raw_items()}
         self.is_complete = response.length == 0
@@ -94,7 +113,8 @@ class BlockingResponse:
         if not self.is_complete:
             self._connection.close()
         elif sock and self._connection.sock:
-            self._pool.append(self._connection)
+            self._connection.idle_since = time.monotonic()
+            self._pool.connections.append(self._connection)
 
 
 class BlockingSignal(threading.Event):
@@ -110,8 +130,8 @@ class BlockingSemaphore(threading.Semaphore):
 class BlockingRuntime:
     def __init__(self, connections_max: int) -> None:
         self._connections_max = connections_max
-        # The idle connections, by process, certificates and URL. They have no lock, which a fork could copy.
-        self._pools: dict[tuple[int, SSLContext, str], deque[Connection]] = {}
+        # The idle connections, by process, certificates and URL.
+        self._pools: dict[tuple[int, SSLContext, str], Pool] = {}
         self._locals: dict[tuple[int, object], Any] = {}
 
     async def request(
@@ -126,7 +146,7 @@ class BlockingRuntime:
     ) -> BlockingResponse:
         started_at, pool = time.monotonic(), self._pool(url, tls)
         try:
-            connection = take_reusable(pool) or Connection(url, tls, started_at + timeouts[0])
+            connection = pool.take() or Connection(url, tls, started_at + timeouts[0])
         except (OSError, HTTPException) as error:
             raise ConnectError(str(error)) from error
         sock, deadline = connection.sock, started_at + timeouts[1]
@@ -139,6 +159,8 @@ class BlockingRuntime:
             return BlockingResponse(connection.getresponse(), connection, sock, pool)
         except BaseException as error:
             connection.close()
+            if isinstance(error, OSError | HTTPException):
+                pool.failed_at = max(pool.failed_at, started_at)
             if isinstance(error, HTTPException):
                 raise OSError(repr(error)) from error
             raise
@@ -160,23 +182,14 @@ class BlockingRuntime:
     async def close(self) -> None:
         pools, self._pools = self._pools, {}
         for pool in list(pools.values()):
-            pool.clear()
+            pool.connections.clear()
 
-    def _pool(self, url: str, tls: SSLContext) -> deque[Connection]:
+    def _pool(self, url: str, tls: SSLContext) -> Pool:
         key = os.getpid(), tls, url
         if (pool := self._pools.get(key)) is None:
             self._pools = {other: kept for other, kept in self._pools.copy().items() if other[:2] == key[:2]}
-            pool = self._pools.setdefault(key, deque(maxlen=self._connections_max))
+            pool = self._pools.setdefault(key, Pool(self._connections_max))
         return pool
-
-
-def take_reusable(pool: deque[Connection]) -> Connection | None:
-    try:
-        while not (connection := pool.pop()).is_reusable():
-            connection.close()
-    except IndexError:
-        return None
-    return connection
 
 
 def limit_wait(sock: socket.socket, deadline: float) -> None:
