@@ -159,11 +159,11 @@ export interface Registration {
 export interface LockOptions {
   /** The lock expires this long after its last renewal. It is from 1 s to 24 h, and 15 by default. */
   ttl?: number;
-  /** Limits the wait for another holder, or for the end of an outage. 0 means a single attempt. */
+  /** Limits the wait for other programs, or for the end of an outage. 0 means a single attempt. */
   wait?: number;
   /** Names this program in the key's value. The default is the process ID. */
   holder?: string;
-  /** Ends the wait, and makes the call throw the signal's reason. It does not affect a lock that is held. */
+  /** Ends the wait, and makes the call throw the signal's reason after its clean-up. It does not affect a held lock. */
   signal?: AbortSignal;
 }
 
@@ -229,8 +229,8 @@ export class Client {
    */
   register(key: Key, value: Value, options?: { ttl?: number; startOffline?: boolean }): Promise<Registration>;
   /**
-   * Takes a lock, and renews it four times per `ttl` until it is released or lost. After a failure, a request in flight
-   * may still block the key for one TTL.
+   * Takes a lock, and renews it four times per `ttl` until it is released or lost. Waiters get it in the order of their
+   * arrival. A call that fails or is aborted deletes what it has stored. During an outage, that may remain for one TTL.
    */
   lock(key: Key, options?: LockOptions): Promise<Lock>;
   /** Runs `work` with a lock, and releases it afterwards. Throws `LockLostError` if the lock was lost meanwhile. */
@@ -258,7 +258,7 @@ export class AccessDeniedError extends RejectedError {}
 export class ConditionFailedError extends RejectedError {}
 /** The quota of a prefix has no room for the write. The message has the prefix, its usage and its limit. */
 export class QuotaExceededError extends RejectedError {}
-/** Another program still had the lock at the end of the wait. The message names it. */
+/** Another program had the lock at the end of the wait, or was ahead in its queue. The message names a holder. */
 export class LockHeldError extends MangroveError {}
 /** The holder can no longer rely on its lock, and must stop its work. */
 export class LockLostError extends MangroveError {}

@@ -21,6 +21,7 @@ const key = process.argv[2];
 const { etag, context } = await kv.put(key, "1", { ifNoneMatch: "*" });
 await kv.get(key, { context });
 await kv.delete(key, { ifMatch: etag });
+await kv.withLock(key, () => {});
 await kv.increment(key);
 await kv.batch([{ op: "get", key }]);
 await kv.get(`${key}-missing`);

@@ -2,14 +2,16 @@
 
 import shutil
 import textwrap
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
 import mangrove
-from servers import Cluster, Connect, reserve_port, text, wait_until
+from servers import CERTIFICATE_COMMAND, Cluster, Connect, reserve_port, spawn, text, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -103,6 +105,37 @@ def test_running_client_follows_a_rotation(
         # A renewal after the old token's end needs the new one.
         admin.delete(f"{key}/me")
         wait_until(lambda: admin.get(f"{key}/me") and registration.error is None)
+
+
+@pytest.mark.parametrize("replaced", ["token", "certificates"])
+def test_holder_and_waiter_of_a_lock_follow_a_rotation(
+    connect: Connect, cleanup: ExitStack, tmp_path: Path, replaced: str
+) -> None:
+    node = Cluster(cleanup, tmp_path, 1, secure=True, mutual=True)
+    node.run("mangrove token new app --read job --write job --access-file access")
+    files = {"token_file": "access", "ca": "ca.crt", "cert": "web.crt", "key": "web.key"}
+    options = {name: str(tmp_path / file) for name, file in files.items()}
+    admin = mangrove.Client(**options | {"token_file": str(tmp_path / "secret")}, endpoints=node.urls)  # type: ignore[arg-type]
+    lock = connect(**options).lock("job", ttl=30)
+    with ThreadPoolExecutor() as pool, connect(**options) as kv:
+        waiting = pool.submit(kv.lock, "job")
+        wait_until(lambda: list(admin.keys("job#")))
+        if replaced == "token":
+            # The new token arrives only after the waiter's next request.
+            node.run("mangrove token rotate app --overlap 0s --access-file next")
+            time.sleep(5)
+            (tmp_path / "next").replace(tmp_path / "access")
+        else:
+            node.nodes[0].kill()
+            node.run(CERTIFICATE_COMMAND.format("ca"))
+            node.issue_certificate()
+            node.issue_client_certificate()
+            spawn(cleanup, node.commands[0], tmp_path)
+        taken = admin.get("job")
+        wait_until(lambda: admin.get("job") != taken)
+        assert lock.held and not waiting.done()
+        lock.release()
+        assert waiting.result().fence > lock.fence
 
 
 def test_client_survives_a_damaged_file_and_moves_to_new_endpoints(

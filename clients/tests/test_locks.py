@@ -1,6 +1,7 @@
 """Tests locks: their exclusion, their renewal while nodes fail, and how a holder learns of a loss."""
 
 import asyncio
+import itertools
 import os
 import threading
 import time
@@ -95,6 +96,26 @@ def test_lock_outlives_its_node(connect: Connect, cleanup: ExitStack, tmp_path: 
     assert cluster.clients[1].get("job", r="linearizable") is None
 
 
+def test_lock_and_registration_outlive_silent_nodes_behind_a_balancer(
+    connect: Connect, node: Cluster, cleanup: ExitStack, key: str
+) -> None:
+    balancers = [Balancer(cleanup, *node.ports) for _ in range(2)]
+    lock = connect(endpoints=balancers[0].url).lock(key)
+    registration = connect(endpoints=balancers[1].url).register(f"{key}/me", "", ttl=12)
+    for balancer in balancers:
+        # A run of bad luck: of every three requests, two reach a silent node.
+        delays = itertools.cycle([3600, 3600, 0])
+        balancer.intercept = lambda _, delays=delays: time.sleep(next(delays))  # type: ignore[misc]
+    deadline = time.monotonic() + 13
+    while time.monotonic() < deadline:
+        assert lock.held and node.clients[0].get(f"{key}/me")
+        time.sleep(0.1)
+    lock.release()
+    assert node.clients[0].get(key) is None
+    balancers[1].intercept = lambda _: None
+    registration.close()
+
+
 def test_holder_in_a_minority_is_told_before_another_has_the_lock(
     connect: Connect, cleanup: ExitStack, tmp_path: Path
 ) -> None:
@@ -119,12 +140,12 @@ def test_holder_of_an_overwritten_key_is_told_and_leaves_it(kv: Client, key: str
 
 def test_holder_is_told_while_its_renewal_hangs(connect: Connect, mock: Mock) -> None:
     lost = threading.Event()
-    # The body of the second response never ends, but is never silent either.
-    mock.send(DECIDED, None, "HTTP/1.1 201 Mock\r\nContent-Length: 9999\r\n\r\n")
-    mock.send_slowly(*"." * 20 * WAIT_TIMEOUT)
+    # The bodies of the later responses never end, but are never silent either.
+    mock.send(DECIDED, None)
+    mock.send_slowly(*["HTTP/1.1 201 Mock\r\nContent-Length: 99999\r\n\r\n"] * 20 * WAIT_TIMEOUT)
     lock = connect(endpoints=mock.url).lock("job", ttl=TTL, on_lost=lambda _: lost.set())
     assert lost.wait(WAIT_TIMEOUT) and not lock.held
-    assert summarize(mock) == ["PUT quorum *", 'PUT quorum "mine"']
+    assert summarize(mock)[:2] == ["PUT quorum *", 'PUT quorum "mine"']
 
 
 def test_lock_recognises_its_value_after_unknown_outcomes(connect: Connect, mock: Mock) -> None:
@@ -144,11 +165,12 @@ def test_lock_recognises_its_value_after_unknown_outcomes(connect: Connect, mock
     ]
 
 
-def test_waiter_only_reads_and_backs_off(connect: Connect, mock: Mock) -> None:
-    mock.send(problem(412, "condition-failed"), None, *[found("other", "theirs"), None] * 100)
+def test_waiter_backs_off_if_its_polls_end_at_once(connect: Connect, mock: Mock) -> None:
+    refusal = [problem(412, "condition-failed"), None, found("other", "theirs"), None, problem(403, "forbidden"), None]
+    mock.send(*refusal, *[found("other", "theirs"), None] * 100)
     with pytest.raises(mangrove.LockHeldError, match="other"):
         connect(endpoints=mock.url).lock("job", ttl=3600, wait=2)
-    assert set(summarize(mock)[1:]) == {"GET linearizable"} and len(mock.requests) <= 10
+    assert {request.command for request in mock.requests[1:]} == {"GET"} and len(mock.requests) <= 30
 
 
 def test_lock_without_a_fence_is_refused_and_removed(connect: Connect, mock: Mock) -> None:

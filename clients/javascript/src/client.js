@@ -4,14 +4,20 @@
 /** @import { Request } from "./exchange.js" */
 /** @import { Reply } from "./fetch.js" */
 import { encodeOperation, readResults } from "./batch.js";
-import { MangroveError, OutcomeUnknownError, RejectedError, TooFewCopiesError, UnavailableError } from "./errors.js";
+import {
+  ignoreMissingKey,
+  MangroveError,
+  OutcomeUnknownError,
+  RejectedError,
+  TooFewCopiesError,
+  UnavailableError,
+} from "./errors.js";
 import { ATTEMPT_TIMEOUT } from "./exchange.js";
-import { Lease } from "./lease.js";
 import { Lock } from "./lock.js";
 import { Mirror } from "./mirror.js";
 import { Registration } from "./registration.js";
-import { now, within } from "./time.js";
 import { Transport } from "./transport.js";
+import { Waiter } from "./waiter.js";
 import { Watch } from "./watch.js";
 import * as wire from "./wire.js";
 
@@ -20,17 +26,14 @@ const MEMBERS_TIMEOUT = 5;
 const PAGE_KEYS = 1000;
 // Each of these registrations has a connection of its own.
 const WATCHED_REGISTRATIONS_MAX = 16;
-// Closing a client probes the nodes if its registrations take longer than this many seconds to close.
-const CLOSE_PROBE_DELAY = 0.1;
-// It gives them up after the first of these times if no node responds, and otherwise after the second.
-const CLOSE_TIME_OFFLINE = 0.8;
-const CLOSE_TIME_MAX = 5;
 
 /** @implements {api.Client} */
 export class Client {
   #transport;
   /** @type {Set<Registration>} */
   #registrations = new Set();
+  /** @type {Set<Promise<void>>} Each resolves once a waiter for a lock has left. */
+  #waiters = new Set();
   #closing = new AbortController();
 
   /** @param {api.ClientOptions} options */
@@ -196,8 +199,11 @@ export class Client {
   async lock(key, options = {}) {
     const { ttl = 15, wait = Infinity, holder, signal } = checkOptions(options);
     if (!(wait >= 0)) throw new TypeError("the wait must not be negative");
-    const lease = new Lease(this.#transport, key, Number(ttl), holder);
-    return Lock.acquire(lease, this.#transport.logger, this.#closing.signal, wait, signal);
+    const waiter = new Waiter(this.#transport, key, Number(ttl), holder);
+    this.#waiters.add(waiter.left);
+    waiter.left.then(() => this.#waiters.delete(waiter.left));
+    const closing = this.#closing.signal;
+    return new Lock(this.#transport, waiter, closing, await waiter.acquire(wait, closing, signal));
   }
 
   /** @type {api.Client["withLock"]} */
@@ -218,22 +224,10 @@ export class Client {
 
   async close() {
     this.#closing.abort(new MangroveError("the client is closed"));
-    await this.#closeRegistrations();
-    this.#transport.close();
-  }
-
-  /** Closes them all at once, within the time that a program has to stop. */
-  async #closeRegistrations() {
-    const startedAt = now();
-    const ended = Promise.all([...this.#registrations].map((registration) => registration.close()));
-    /** @param {number} seconds */
-    const haveEndedAfter = (seconds) => within(startedAt + seconds - now(), ended).then(Boolean, () => false);
-    if (await haveEndedAfter(CLOSE_PROBE_DELAY)) return;
-    this.#transport.probeAll();
-    if (!(await haveEndedAfter(CLOSE_TIME_OFFLINE)) && this.#transport.answeredAt >= startedAt) {
-      await haveEndedAfter(CLOSE_TIME_MAX);
-    }
+    const removals = [...this.#registrations].map((registration) => registration.close());
+    await this.#transport.waitForCleanUp(Promise.all([...removals, ...this.#waiters]));
     for (const registration of this.#registrations) registration.abandon();
+    this.#transport.close();
   }
 
   /**
@@ -337,12 +331,4 @@ function checkOptions(options) {
 function required(name) {
   wire.encodeKey(name);
   return name;
-}
-
-/**
- * @param {unknown} error
- * @returns {undefined}
- */
-function ignoreMissingKey(error) {
-  if (!(error instanceof RejectedError && error.type === "key-not-found")) throw error;
 }

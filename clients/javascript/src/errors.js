@@ -28,6 +28,14 @@ export class LockHeldError extends MangroveError {}
 export class LockLostError extends MangroveError {}
 
 /**
+ * @param {unknown} error
+ * @returns {undefined}
+ */
+export function ignoreMissingKey(error) {
+  if (!(error instanceof RejectedError && error.type === "key-not-found")) throw error;
+}
+
+/**
  * Classifies an error response, which may also come from a proxy.
  * @param {string} url
  * @param {{status: number, headers?: Pick<Headers, "get">}} response

@@ -1,38 +1,34 @@
-// Sends the requests that take, renew and release a lock.
+// Takes, renews and releases a lease, which is a lock or a waiter's ticket.
 //
-// A lock is a key with a TTL, whose value is unique to its holder. A majority decides each write of it. After a write
+// A lease is a key with a TTL, whose value is unique to its holder. A majority decides each write of it. After a write
 // without a confirmation, a linearizable read shows whose value the key has.
 
 /** @import * as api from "../index.js" */
-/** @import { Request } from "./exchange.js" */
-/** @import { Reply } from "./fetch.js" */
-/** @import { Transport } from "./transport.js" */
+/** @import { LeaseRequests } from "./lease-requests.js" */
 import {
   ConditionFailedError,
   LockHeldError,
   LockLostError,
   MangroveError,
   OutcomeUnknownError,
-  RejectedError,
   TooFewCopiesError,
+  UnavailableError,
 } from "./errors.js";
+import { now, within } from "./time.js";
 import * as wire from "./wire.js";
 
 /**
  * A write that a majority has confirmed. Its TTL has started no earlier than `sentAt`.
  * @typedef {{fence: bigint, sentAt: number}} Grant
  */
-/** @typedef {{text?: string, etag?: string}} KeyState Both are absent if the key is free. */
+/**
+ * The ETag of this holder's value, or the entry of another holder. A free key has neither.
+ * @typedef {{ownEtag?: string, other?: api.Entry}} KeyState
+ */
 
-// All times are in seconds.
-const TTL_MIN = 1;
-const TTL_MAX = 86_400;
-// A node has an eighth of the TTL to respond, within these limits, so that a renewal has time for other nodes.
-const RESPONSE_TIMEOUT_MIN = 0.25;
-const RESPONSE_TIMEOUT_MAX = 10;
-// The node waits for the other members for this share of that time, so that it can still report their silence.
-const DECISION_SHARE = 0.8;
-// The number of writes in one attempt to take, renew or release the lock.
+// A lease is renewed once this share of its TTL has passed since its last confirmed write was sent.
+export const RENEWAL_SHARE = 0.25;
+// The number of writes in one attempt to take, renew or release the lease.
 const WRITES_MAX = 3;
 const HOLDER_CHARACTERS_MAX = 200;
 const UNSUPPORTED = "the cluster does not decide conditions, which a lock needs; upgrade all members";
@@ -41,46 +37,62 @@ const UNSUPPORTED = "the cluster does not decide conditions, which a lock needs;
  * Returns whether the key may have this holder's value. Even a condition may fail because of its earlier write.
  * @param {unknown} error
  */
-export function isUnconfirmed(error) {
+function isUnconfirmed(error) {
   return [OutcomeUnknownError, TooFewCopiesError, ConditionFailedError].some((Kind) => error instanceof Kind);
 }
 
-/** One program's claim to a lock. */
+/** @param {unknown} error */
+export const isTransient = (error) => error instanceof UnavailableError || isUnconfirmed(error);
+
+/** One program's claim to a key. It does not create the key once `stopped` is aborted. */
 export class Lease {
-  #transport;
-  #key;
-  #value;
-  #responseTimeout;
+  #requests;
+  #stopped;
   /** @type {KeyState | undefined} It is undefined while the last write has no confirmation. */
-  #known = {};
+  #state = {};
+  /** @type {Promise<unknown> | undefined} */
+  #creation;
 
   /**
-   * @param {Transport} transport
-   * @param {api.Key} key
-   * @param {number} ttl
-   * @param {string} [holder]
+   * @param {LeaseRequests} requests
+   * @param {string} key
+   * @param {string} value
+   * @param {AbortSignal} stopped
    */
-  constructor(transport, key, ttl, holder) {
-    if (!(ttl >= TTL_MIN && ttl <= TTL_MAX)) throw new TypeError("the TTL of a lock must be from 1 s to 24 h");
-    this.ttl = ttl;
+  constructor(requests, key, value, stopped) {
+    this.key = key;
+    this.value = value;
+    this.ttl = requests.ttl;
     this.name = `lock "${wire.encodeKey(key)}"`;
-    this.#transport = transport;
-    this.#key = wire.decodeKey(wire.encodeKey(key));
-    const bytes = crypto.getRandomValues(new Uint8Array(16));
-    const nonce = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
-    // A read returns a lone surrogate as U+FFFD, and must still equal this value.
-    this.#value = `${holder || `process ${globalThis.process?.pid ?? 0}`} ${nonce}`.replace(/\p{Cs}/gu, "\ufffd");
-    this.#responseTimeout = Math.min(Math.max(ttl / 8, RESPONSE_TIMEOUT_MIN), RESPONSE_TIMEOUT_MAX, transport.timeout);
+    this.#requests = requests;
+    this.#stopped = stopped;
+  }
+
+  /** The entry of another holder, if the last read has found one. */
+  get other() {
+    return this.#state?.other;
   }
 
   /**
-   * Throws `LockHeldError` if another program has the lock.
-   * @param {AbortSignal} [signal]
+   * Throws `LockHeldError` if another program has the key, or if the node has a key below `unlessPrefix`.
+   * @param {string} [unlessPrefix]
    */
-  acquire(signal) {
-    return repeatIfUnconfirmed(() => this.#acquireOnce(signal)).catch((cause) => {
-      if (!(cause instanceof ConditionFailedError)) throw cause;
-      throw new LockHeldError(`the ${this.name} is held by other programs in turn`, { cause });
+  acquire(unlessPrefix) {
+    let wasRefused = false;
+    const acquireOnce = async () => {
+      const wasKnown = this.#state !== undefined;
+      const { ownEtag, other } = this.#state ?? (await this.refresh(this.#stopped));
+      if (!wasKnown && (other || (wasRefused && !ownEtag))) throw this.heldError();
+      try {
+        // If an earlier write has stored the value, a renewal supplies the fencing token that was lost.
+        return await (ownEtag ? this.#replace(ownEtag, this.#stopped) : this.#create(unlessPrefix));
+      } catch (error) {
+        if (error instanceof ConditionFailedError) wasRefused = !ownEtag;
+        throw error;
+      }
+    };
+    return repeatIfUnconfirmed(acquireOnce).catch((error) => {
+      throw error instanceof ConditionFailedError ? this.heldError() : error;
     });
   }
 
@@ -89,95 +101,99 @@ export class Lease {
    * @param {AbortSignal} signal
    */
   renew(signal) {
-    return repeatIfUnconfirmed(() => this.#renewOnce(signal));
+    return repeatIfUnconfirmed(async () => {
+      const { ownEtag } = this.#state ?? (await this.refresh(signal));
+      if (!ownEtag) throw new LockLostError(`the ${this.name} was deleted or overwritten, or has expired early`);
+      return this.#replace(ownEtag, signal);
+    });
   }
 
   /** Deletes the key if it has this holder's value. */
-  release() {
-    return repeatIfUnconfirmed(() => this.#releaseOnce());
-  }
-
-  /** @param {AbortSignal} [signal] */
-  async #acquireOnce(signal) {
-    const { text, etag } = await this.#takeState(signal);
-    if (text !== undefined && text !== this.#value) {
-      throw new LockHeldError(`the ${this.name} is held by ${JSON.stringify(text.slice(0, HOLDER_CHARACTERS_MAX))}`);
+  async release() {
+    // A creation in flight could otherwise arrive after the delete. The condition of a late renewal fails.
+    if (this.#creation) await within(WRITES_MAX * this.#requests.timeout, this.#creation).catch(() => {});
+    // A balancer's other nodes may work, although one attempt has reached none.
+    const retriesEndAt = now() + 2 * this.#requests.timeout;
+    for (let attempts = 1; ; attempts++) {
+      try {
+        return await repeatIfUnconfirmed(() => this.#releaseOnce());
+      } catch (error) {
+        if (!(error instanceof UnavailableError) || attempts === WRITES_MAX || now() >= retriesEndAt) throw error;
+      }
     }
-    // If an earlier write has stored the value, a renewal supplies the fencing token that was lost.
-    const grant = await this.#put(etag, signal);
-    if (grant) return grant;
-    await this.#releaseOnce().catch(() => {});
-    throw new MangroveError(UNSUPPORTED);
-  }
-
-  /** @param {AbortSignal} signal */
-  async #renewOnce(signal) {
-    const { text, etag } = await this.#takeState(signal);
-    if (text !== this.#value)
-      throw new LockLostError(`the ${this.name} was deleted or overwritten, or has expired early`);
-    const grant = await this.#put(etag, signal);
-    if (grant) return grant;
-    throw new MangroveError(UNSUPPORTED);
-  }
-
-  async #releaseOnce() {
-    const { text, etag } = await this.#takeState();
-    if (text !== this.#value) return;
-    const target = this.#target({ w: "quorum" });
-    const headers = wire.writeHeaders({ ifMatch: etag });
-    await this.#send({ method: "DELETE", target, headers, read: wire.readWriteResult, repeatable: false });
   }
 
   /**
-   * Returns the key's state. The next call reads it again, unless a write is confirmed before.
    * @param {AbortSignal} [signal]
    * @returns {Promise<KeyState>}
    */
-  async #takeState(signal) {
-    const known = this.#known;
-    this.#known = undefined;
-    if (known) return known;
-    const target = this.#target({ r: "linearizable" });
-    /** @param {Reply} response */
-    const read = (response) => wire.readEntry(this.#key, response);
-    try {
-      return (await this.#send({ method: "GET", target, read, repeatable: true }, signal)).result;
-    } catch (error) {
-      if (error instanceof RejectedError && error.type === "key-not-found") return {};
-      throw error;
-    }
+  async refresh(signal) {
+    const entry = await this.#requests.read(this.key, "linearizable", signal);
+    this.#state = entry?.text === this.value ? { ownEtag: entry.etag } : { other: entry };
+    return this.#state;
+  }
+
+  heldError() {
+    const text = this.other?.text.slice(0, HOLDER_CHARACTERS_MAX);
+    const holder = text === undefined ? "other programs in turn" : JSON.stringify(text);
+    return new LockHeldError(`the ${this.name} is held by ${holder}`);
+  }
+
+  async #releaseOnce() {
+    const { ownEtag } = this.#state ?? (await this.refresh());
+    if (!ownEtag) return;
+    this.#state = undefined;
+    const target = this.#requests.target(this.key, { w: "quorum" });
+    const headers = wire.writeHeaders({ ifMatch: ownEtag });
+    await this.#requests.sendHedged({ method: "DELETE", target, headers, read: wire.readBody, repeatable: false });
   }
 
   /**
-   * Creates the key, or replaces the version `etag`. Returns nothing if no majority has decided the write.
-   * @param {string | undefined} etag
-   * @param {AbortSignal} [signal]
-   * @returns {Promise<Grant | undefined>}
+   * Sends no copies, because one that waits at a paused node would succeed again after the release.
+   * @param {string} [unlessPrefix]
    */
-  async #put(etag, signal) {
-    const { body, type } = wire.encodeValue(this.#value);
-    const headers = { ...wire.writeHeaders(etag ? { ifMatch: etag } : { ifNoneMatch: "*" }), "Content-Type": type };
-    const target = this.#target({ ttl: wire.duration(this.ttl), w: "quorum" });
-    const request = { method: "PUT", target, headers, body, read: wire.readWriteResult, repeatable: false };
-    const { result, sentAt } = await this.#send(request, signal);
-    if (result.etag) this.#known = { text: this.#value, etag: result.etag };
-    return result.fence === undefined ? undefined : { fence: result.fence, sentAt };
-  }
-
-  /** @param {wire.Query} query */
-  #target(query) {
-    return wire.keyTarget(this.#key, { ...query, timeout: wire.duration(DECISION_SHARE * this.#responseTimeout) });
+  #create(unlessPrefix) {
+    const condition = { "If-None-Match": "*", "Mangrove-Unless-Prefix": unlessPrefix && wire.encodeKey(unlessPrefix) };
+    this.#state = undefined;
+    const creation = this.#requests.sendOnce({ ...this.#putRequest(condition), withdrawn: this.#stopped }).then(
+      (outcome) => this.#record(outcome),
+      (error) => {
+        if (!isUnconfirmed(error)) this.#state = {};
+        throw error;
+      },
+    );
+    this.#creation = creation;
+    return creation;
   }
 
   /**
-   * Tries each endpoint once.
-   * @template T
-   * @param {Request<T>} request
-   * @param {AbortSignal} [signal]
+   * @param {string} etag
+   * @param {AbortSignal} signal
    */
-  #send(request, signal) {
-    const urgent = { ...request, isUrgent: true, attemptTimeout: this.#responseTimeout };
-    return this.#transport.send(urgent, { retryFor: 0, signal });
+  async #replace(etag, signal) {
+    signal.throwIfAborted();
+    this.#state = undefined;
+    return this.#record(
+      await this.#requests.sendHedged(this.#putRequest(wire.writeHeaders({ ifMatch: etag })), signal),
+    );
+  }
+
+  /** @param {Record<string, string | undefined>} condition */
+  #putRequest(condition) {
+    const { body, type } = wire.encodeValue(this.value);
+    const headers = { ...condition, "Content-Type": type };
+    const target = this.#requests.target(this.key, { ttl: wire.duration(this.ttl), w: "quorum" });
+    return { method: "PUT", target, headers, body, read: wire.readWriteResult, repeatable: false };
+  }
+
+  /**
+   * @param {{result: api.WriteResult, sentAt: number}} outcome
+   * @returns {Grant}
+   */
+  #record({ result: { etag, fence }, sentAt }) {
+    this.#state = etag ? { ownEtag: etag } : undefined;
+    if (fence === undefined) throw new MangroveError(UNSUPPORTED);
+    return { fence, sentAt };
   }
 }
 

@@ -1,14 +1,15 @@
-// Waits for a lock, renews it in the background, and tells its holder of a loss.
+// Renews a lock in the background, and tells its holder of a loss.
 
 /** @import * as api from "../index.js" */
-/** @import { Grant, Lease } from "./lease.js" */
-import { LockHeldError, LockLostError, UnavailableError } from "./errors.js";
-import { isUnconfirmed } from "./lease.js";
+/** @import { Grant } from "./lease.js" */
+/** @import { Transport } from "./transport.js" */
+/** @import { Waiter } from "./waiter.js" */
+import { LockLostError } from "./errors.js";
+import { RENEWAL_SHARE } from "./lease.js";
 import { Health } from "./log.js";
-import { backoff, now, sleep } from "./time.js";
+import { now, sleep } from "./time.js";
 
-// These shares of the TTL count from when the last confirmed write was sent. The last quarter is the time to stop.
-const RENEWAL_SHARE = 0.25;
+// This share of the TTL counts from when the last confirmed write was sent. The last quarter is the time to stop.
 const LEASE_SHARE = 0.75;
 // The pause after a failed renewal is a fiftieth of the TTL, but at most this many seconds.
 const RETRY_PAUSE_MAX = 1;
@@ -16,7 +17,8 @@ const RETRY_PAUSE_MAX = 1;
 /** @implements {api.Lock} */
 export class Lock {
   #lease;
-  #logger;
+  #waiterLeft;
+  #transport;
   #closing;
   #health;
   #sentAt;
@@ -27,45 +29,19 @@ export class Lock {
   #removal;
 
   /**
-   * @param {Lease} lease
-   * @param {api.Logger} logger
+   * @param {Transport} transport
+   * @param {Waiter} waiter
    * @param {AbortSignal} closing It is aborted when the client begins to close.
-   * @param {number} wait
-   * @param {AbortSignal} [signal]
-   */
-  static async acquire(lease, logger, closing, wait, signal) {
-    const health = new Health(logger, `The wait for the ${lease.name}`);
-    const endsAt = now() + wait;
-    for (let attempts = 0; ; attempts++) {
-      closing.throwIfAborted();
-      signal?.throwIfAborted();
-      try {
-        const grant = await lease.acquire(signal);
-        closing.throwIfAborted();
-        health.recover();
-        return new Lock(lease, logger, closing, grant);
-      } catch (error) {
-        const isOutage = error instanceof UnavailableError || isUnconfirmed(error);
-        if (!(isOutage || error instanceof LockHeldError) || now() >= endsAt) throw error;
-        if (isOutage) health.fail(error);
-      }
-      await sleep(Math.min(backoff(attempts), endsAt - now()), signal, closing);
-    }
-  }
-
-  /**
-   * @param {Lease} lease
-   * @param {api.Logger} logger
-   * @param {AbortSignal} closing
    * @param {Grant} grant
    */
-  constructor(lease, logger, closing, grant) {
+  constructor(transport, { lease, left }, closing, grant) {
     this.fence = grant.fence;
     this.signal = this.#ended.signal;
     this.#lease = lease;
-    this.#logger = logger;
+    this.#waiterLeft = left;
+    this.#transport = transport;
     this.#closing = closing;
-    this.#health = new Health(logger, `The ${lease.name}`);
+    this.#health = new Health(transport.logger, `The ${lease.name}`);
     this.#sentAt = grant.sentAt;
     this.#watchLease();
     this.#keepRenewing();
@@ -92,11 +68,16 @@ export class Lock {
   // Programs pass this function as a callback.
   release = () => {
     if (this.held) this.#ended.abort(new LockLostError(`the ${this.#lease.name} is released`));
-    this.#removal ??= this.#lease.release().catch((error) => {
-      this.#logger.warn(`The ${this.#lease.name} was not released, and will expire: ${error.message}`);
-    });
+    this.#removal ??= this.#remove();
     return this.#removal;
   };
+
+  async #remove() {
+    await this.#lease.release().catch((error) => {
+      this.#transport.logger.warn(`The ${this.#lease.name} was not released, and will expire: ${error.message}`);
+    });
+    await this.#transport.waitForCleanUp(this.#waiterLeft);
+  }
 
   /** @param {number} share */
   #remaining(share) {
@@ -132,6 +113,6 @@ export class Lock {
     if (this.signal.aborted) return;
     this.#error = error;
     this.#ended.abort(error);
-    this.#logger.warn(`A lock is lost: ${error.message}`);
+    this.#transport.logger.warn(`A lock is lost: ${error.message}`);
   }
 }

@@ -11,6 +11,7 @@
 /** @import { Limits, Transport } from "./transport.js" */
 import { ConditionFailedError, MangroveError, UnavailableError } from "./errors.js";
 import { ATTEMPT_TIMEOUT } from "./exchange.js";
+import { Hedger } from "./hedger.js";
 import { Health } from "./log.js";
 import { now, Semaphore, sleep } from "./time.js";
 import { Watch } from "./watch.js";
@@ -18,6 +19,9 @@ import { decodeKey, duration, encodeKey, encodeValue, keyTarget, readWriteResult
 
 const RETRY_INTERVAL = 0.5;
 const HANDOVER_TIME = 1;
+// A write without a response is sent again after this share of the TTL. Each copy may become a sibling.
+const HEDGE_SHARE = 1 / 16;
+const HEDGE_INTERVAL_MIN = 0.5;
 // This parameter of the content type marks a value as closing.
 const CLOSING = "; registration=closing";
 
@@ -28,6 +32,7 @@ export class Registration {
   #value;
   #ttl;
   #health;
+  #hedger;
   /** @type {api.WriteResult | undefined} */
   #written;
   /** @type {Watch | undefined} */
@@ -56,6 +61,7 @@ export class Registration {
     this.#value = encodeValue(value);
     this.#ttl = ttl;
     this.#health = new Health(transport.logger, `The registration of "${encodeKey(key)}"`);
+    this.#hedger = new Hedger(transport, Math.max(HEDGE_SHARE * ttl, HEDGE_INTERVAL_MIN));
     this.#onClosed = onClosed;
   }
 
@@ -225,7 +231,7 @@ export class Registration {
       // A renewal that meets a silent node must have time left for another one.
       attemptTimeout: Math.min(ATTEMPT_TIMEOUT, Math.max(this.#ttl / 6, 0.25)),
     };
-    return (await this.#transport.send(request, limits)).result;
+    return (await this.#hedger.send(request, limits)).result;
   }
 }
 

@@ -21,6 +21,11 @@ const PROBE_INTERVAL = 1;
 const RELOAD_INTERVAL = 1;
 const FALLBACK_SEARCH_INTERVAL = 2;
 const SAME_ROUTE_RETRIES = 5;
+// The nodes are probed if a clean-up takes longer than this.
+const CLEAN_UP_PROBE_DELAY = 0.1;
+// The wait for it ends after the first of these times if no node responds, and otherwise after the second.
+const CLEAN_UP_TIME_OFFLINE = 0.8;
+const CLEAN_UP_TIME_MAX = 5;
 const PROBE = { method: "GET", target: "/readyz", read: readBody, repeatable: true };
 
 /** @param {number} timeout */
@@ -116,6 +121,23 @@ export class Transport {
     throw new UnavailableError(causes.map((error) => error.message).join("; "), { ...cause, cause });
   }
 
+  /**
+   * Tries only the endpoint that is `offset` places after the current one, without a probe.
+   * @template T
+   * @param {Request<T>} request
+   * @param {number} offset
+   * @param {AbortSignal} signal
+   */
+  async sendDirectly(request, offset, signal) {
+    const { urls } = this.#settings;
+    const sentAt = now();
+    const route = new Route(urls[(urls.indexOf(this.#route.url) + offset) % urls.length]);
+    route.isFallback = this.#route.isFallback;
+    route.respondedAt = sentAt;
+    const attempt = { wait: request.attemptTimeout ?? ATTEMPT_TIMEOUT, deadline: Infinity, signal };
+    return { result: await this.#attempt(route, request, attempt, sentAt), sentAt };
+  }
+
   /** Returns the route that worked last. If that is a fallback, a background task looks for a better one. */
   currentRoute() {
     if (this.#route.isFallback && now() - this.#searchedAt > FALLBACK_SEARCH_INTERVAL) {
@@ -125,13 +147,20 @@ export class Transport {
     return this.#route;
   }
 
-  /** The time at which any node last responded, even with an error. */
-  get answeredAt() {
-    return this.#exchanger.answeredAt;
-  }
-
-  probeAll() {
+  /**
+   * Waits for tasks that delete keys, within the time that a program has to stop.
+   * @param {Promise<unknown>} ended
+   */
+  async waitForCleanUp(ended) {
+    const startedAt = now();
+    const done = ended.then(() => true);
+    /** @param {number} seconds */
+    const hasEndedAfter = (seconds) => within(startedAt + seconds - now(), done).catch(() => false);
+    if (await hasEndedAfter(CLEAN_UP_PROBE_DELAY)) return;
     for (const url of this.#settings.urls) this.#probe(url, { wait: ATTEMPT_TIMEOUT, deadline: Infinity }, false);
+    if (!(await hasEndedAfter(CLEAN_UP_TIME_OFFLINE)) && this.#exchanger.answeredAt >= startedAt) {
+      await hasEndedAfter(CLEAN_UP_TIME_MAX);
+    }
   }
 
   async #leaveFallback() {
@@ -307,6 +336,6 @@ export class Transport {
 }
 
 /** @param {{type?: string} | undefined} error */
-function isOutsideScope(error) {
+export function isOutsideScope(error) {
   return error?.type === "outside-scope";
 }

@@ -132,9 +132,10 @@ class Client(BaseClient):
     ) -> Lock:
         """Takes a lock, and renews it four times per `ttl` until it is released or lost.
 
-        `wait` limits the wait for another holder, or for the end of an outage, and 0 means a single attempt.
+        Waiters get the lock in the order of their arrival.
+        `wait` limits the wait for other programs, or for the end of an outage, and 0 means a single attempt.
         `holder` names this program in the key's value. A background thread calls `on_lost(error)` at most once.
-        After a failure, a request in flight may still block the key for one TTL.
+        A call that fails or is interrupted deletes what it has stored. During an outage, that may remain for one TTL.
         """
         return run_blocking(self._lock(Lock, key, ttl, wait, holder, on_lost))
 

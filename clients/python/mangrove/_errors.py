@@ -49,7 +49,7 @@ class QuotaExceededError(RejectedError):
 
 
 class LockHeldError(MangroveError):
-    """Another program still had the lock at the end of the wait. The message names it."""
+    """Another program had the lock at the end of the wait, or was ahead in its queue. The message names a holder."""
 
 
 class LockLostError(MangroveError):

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from ._errors import CutOffError, MangroveError, OutcomeUnknownError, UnavailableError, response_error
-from ._runtime import ConnectError, Response, Runtime
+from ._runtime import ConnectError, Response, Runtime, Signal
 from ._settings import Settings
 from ._wire import MESSAGE_BYTES_MAX, Reply
 
@@ -52,11 +52,17 @@ class Request(Generic[T]):
     is_urgent: bool = False
     # No wait lasts beyond this time.
     deadline: float = math.inf
+    # Once this is set, an attempt in flight continues, but no other starts.
+    withdrawn: Signal | None = None
     # The body of a successful stream stays unread, and `stream` is set to its response.
     is_stream: bool = False
     stream: Response | None = None
     # This is set to the start of the last attempt.
     sent_at: float = -math.inf
+
+    @property
+    def is_withdrawn(self) -> bool:
+        return self.withdrawn is not None and self.withdrawn.is_set()
 
     def limit(self, timeout: float) -> float:
         return max(0.001, min(timeout, self.deadline - time.monotonic()))
@@ -68,6 +74,8 @@ class Exchanger:
         self.answered_at = -math.inf
 
     async def exchange(self, route: Route, request: Request[T], wait: float, should_close: bool) -> T:
+        if request.is_withdrawn:
+            raise MangroveError("the request was withdrawn")
         request.sent_at = time.monotonic()
         try:
             result = await self._exchange(route, request, wait, should_close)

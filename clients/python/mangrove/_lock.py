@@ -1,9 +1,7 @@
-"""Waits for a lock, renews it in the background, and tells its holder of a loss."""
+"""Renews a lock in the background, and tells its holder of a loss."""
 
 import asyncio
-import copy
 import inspect
-import itertools
 import math
 import os
 import sys
@@ -12,33 +10,32 @@ import time
 from collections.abc import Callable
 
 from ._asyncio_sync import call_in
-from ._errors import LockHeldError, LockLostError, MangroveError, UnavailableError
-from ._lease import UNCONFIRMED, Grant, Lease
+from ._errors import LockLostError, MangroveError
+from ._lease import RENEWAL_SHARE, Grant
 from ._log import Health, logger
 from ._runtime import run_blocking
-from ._transport import Transport, backoff
+from ._transport import Transport
+from ._waiter import Waiter
 
 OnLost = Callable[[LockLostError], object]
 
-# These shares of the TTL count from when the last confirmed write was sent. The last quarter is the time to stop.
-RENEWAL_SHARE = 0.25
+# This share of the TTL counts from when the last confirmed write was sent. The last quarter is the time to stop.
 LEASE_SHARE = 0.75
 # The pause after a failed renewal is a fiftieth of the TTL, but at most this many seconds.
 RETRY_PAUSE_MAX = 1.0
-TRANSIENT = (UnavailableError, *UNCONFIRMED)
 
 
 class BaseLock:
-    def __init__(self, transport: Transport, lease: Lease, on_lost: OnLost | None) -> None:
+    def __init__(self, transport: Transport, waiter: Waiter, on_lost: OnLost | None) -> None:
         if inspect.iscoroutinefunction(on_lost):
             raise TypeError("on_lost must not be a coroutine function")
-        self._transport, self._lease, self._on_lost = transport, lease, on_lost
+        self._transport, self._waiter, self._lease, self._on_lost = transport, waiter, waiter.lease, on_lost
         self._pid = os.getpid()
         self._first_grant: Grant | None = None
         self._sent_at = -math.inf
         self._error: LockLostError | None = None
         self._is_released = False
-        self._health = Health(f"The lock {lease.key!r}")
+        self._health = Health(f"The lock {self._lease.key!r}")
         self._ended = transport.runtime.signal()
         # Whoever takes this mutex first ends the lock. Nobody waits for it, so a fork may copy it.
         self._ending = threading.Lock()
@@ -76,22 +73,20 @@ class BaseLock:
         return LockLostError(f"no renewal of the lock {self._lease.key!r} was confirmed in time{cause}")
 
     async def _acquire(self, wait: float) -> None:
-        ends_at = time.monotonic() + wait
-        for attempts in itertools.count():
-            try:
-                self._first_grant = await self._lease.acquire()
-                self._sent_at = self._first_grant.sent_at
-                break
-            except (LockHeldError, *TRANSIENT) as error:
-                if time.monotonic() >= ends_at:
-                    raise
-                if not isinstance(error, LockHeldError):
-                    self._health.fail(error)
-            if await self._ended.wait_for(min(backoff(attempts), ends_at - time.monotonic())):
-                break
-        if self._ended.is_set():
-            raise MangroveError("the client is closed")
-        self._health.recover()
+        try:
+            grant = await self._waiter.acquire(wait)
+            self._sent_at, self._first_grant = grant.sent_at, grant
+            if self._ended.is_set():
+                raise MangroveError("the client is closed")
+        except GeneratorExit:
+            # The event loop is gone, so no request can be sent.
+            raise
+        except BaseException:
+            self._end(None)
+            self._waiter.leave(keeps_lock=False)
+            await self._transport.wait_for_clean_up([self._waiter.has_left])
+            raise
+        self._waiter.leave(keeps_lock=True)
         self._transport.runtime.spawn("lock-expiry", self._watch_lease())
         self._transport.runtime.spawn("lock", self._keep_renewing())
 
@@ -141,8 +136,9 @@ class BaseLock:
             self._on_lost(error)
 
     def _abandon(self) -> None:
-        """Leaves the key to its TTL, because the holder may still be working."""
+        """Ends the wait, or leaves the key to its TTL, because the holder may still be working."""
         self._lose(LockLostError(f"the client of the lock {self._lease.key!r} is closed"))
+        self._waiter.leave(keeps_lock=self._first_grant is not None)
 
     async def _release(self) -> None:
         if not self.held:
@@ -152,10 +148,10 @@ class BaseLock:
         if was_released or self._pid != os.getpid():
             return
         try:
-            # A renewal may still use the lease. Its condition fails if it arrives after the delete.
-            await copy.copy(self._lease).release()
+            await self._lease.release()
         except MangroveError as error:
             logger.warning("The lock %r was not released, and will expire: %s", self._lease.key, error)
+        await self._transport.wait_for_clean_up([self._waiter.has_left])
 
 
 class Lock(BaseLock):

@@ -13,13 +13,13 @@ from . import _batch as batches
 from . import _wire as wire
 from ._errors import MangroveError, OutcomeUnknownError, RejectedError, TooFewCopiesError, UnavailableError
 from ._exchange import Request
-from ._lease import Lease
 from ._lock import BaseLock, OnLost
 from ._mirror import BaseMirror
 from ._registration import BaseRegistration
 from ._runtime import Runtime
 from ._settings import Path, Settings
 from ._transport import Transport
+from ._waiter import Waiter
 from ._watch import EventStream
 from ._wire import DeleteResult, Duration, Entry, Key, Members, Reply, Siblings, Tags, Value, WriteResult
 
@@ -34,11 +34,6 @@ MEMBERS_TIMEOUT = 5.0
 PAGE_KEYS = 1000
 # Each of these registrations has a connection of its own.
 WATCHED_REGISTRATIONS_MAX = 16
-# Closing a client probes the nodes if its registrations take longer than this many seconds to close.
-CLOSE_PROBE_DELAY = 0.1
-# It gives them up after the first of these times if no node responds, and otherwise after the second.
-CLOSE_TIME_OFFLINE = 0.8
-CLOSE_TIME_MAX = 5.0
 
 
 class WeakCollection(Generic[T]):
@@ -98,7 +93,7 @@ class BaseClient:
         for lock in self._locks:
             lock._abandon()
         try:
-            await self._close_registrations()
+            await self._delete_keys()
         finally:
             self._transport.is_closed = True
             for mirror in self._mirrors:
@@ -107,25 +102,14 @@ class BaseClient:
                 await stream.aclose()
             await self._transport.runtime.close()
 
-    async def _close_registrations(self) -> None:
-        """Closes them all at once, within the time that a program has to stop."""
+    async def _delete_keys(self) -> None:
+        """Closes all registrations at once, and waits for them and for the waiters of locks."""
         registrations = [registration for registration in self._registrations if registration._pid == os.getpid()]
-        started_at = time.monotonic()
         for registration in registrations:
             self._transport.runtime.spawn("close", registration._close(), is_short=True)
-
-        async def have_ended_after(seconds: float) -> bool:
-            # The program may have begun to close some of them itself.
-            for registration in registrations:
-                if not await registration._ended.wait_for(started_at + seconds - time.monotonic()):
-                    return False
-            return True
-
-        if await have_ended_after(CLOSE_PROBE_DELAY):
-            return
-        self._transport.probe_all()
-        if not await have_ended_after(CLOSE_TIME_OFFLINE) and self._transport.answered_at >= started_at:
-            await have_ended_after(CLOSE_TIME_MAX)
+        waiters = [lock._waiter.has_left for lock in self._locks if lock._pid == os.getpid()]
+        # The program may have begun to close some of them itself.
+        await self._transport.wait_for_clean_up([registration._ended for registration in registrations] + waiters)
         for registration in registrations:
             registration._abandon()
 
@@ -156,10 +140,10 @@ class BaseClient:
         seconds = math.inf if wait is None else wire.to_seconds("wait", wait)
         if not seconds >= 0:
             raise ValueError("the wait must not be negative")
-        lock = kind(self._transport, Lease(self._transport, key, wire.to_seconds("TTL", ttl), holder), on_lost)
+        lock = kind(self._transport, Waiter(self._transport, key, wire.to_seconds("TTL", ttl), holder), on_lost)
         self._locks.add(lock)
         if self._is_closing:
-            raise MangroveError("the client is closed")
+            lock._abandon()
         await lock._acquire(seconds)
         return lock
 

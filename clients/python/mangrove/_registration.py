@@ -17,6 +17,7 @@ from contextlib import suppress
 
 from ._errors import ConditionFailedError, MangroveError, UnavailableError
 from ._exchange import ATTEMPT_TIMEOUT, Request
+from ._hedger import Hedger
 from ._log import Health, logger
 from ._runtime import Signal, run_blocking
 from ._transport import Transport
@@ -36,6 +37,9 @@ from ._wire import (
 
 RETRY_INTERVAL = 0.5
 HANDOVER_TIME = 1.0
+# A write without a response is sent again after this share of the TTL. Each copy may become a sibling.
+HEDGE_SHARE = 1 / 16
+HEDGE_INTERVAL_MIN = 0.5
 # This parameter of the content type marks a value as closing.
 CLOSING = "; registration=closing"
 
@@ -44,6 +48,7 @@ class BaseRegistration:
     def __init__(self, transport: Transport, key: Key, value: Value, ttl: float, is_watched: bool) -> None:
         self._transport, self._key, self._ttl = transport, decode_key(encode_key(key)), ttl
         self._value = encode_value(value)
+        self._hedger = Hedger(transport, max(HEDGE_SHARE * ttl, HEDGE_INTERVAL_MIN))
         self._written: WriteResult | None = None
         self._due_at = self._expires_at = self._shared_until = -math.inf
         self._health = Health(f"The registration of {self._key!r}")
@@ -199,7 +204,7 @@ class BaseRegistration:
         request = Request("PUT", target, read_write_result, {**condition, "Content-Type": content_type + mark}, body)
         # A renewal that meets a silent node must have time left for another one.
         request.attempt_timeout = min(ATTEMPT_TIMEOUT, max(self._ttl / 6, 0.25))
-        return (await self._transport.send(request, stop, retry_for))[0]
+        return (await self._hedger.send(request, stop, retry_for))[0]
 
 
 class Registration(BaseRegistration):

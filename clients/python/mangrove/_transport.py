@@ -7,7 +7,7 @@ import itertools
 import math
 import random
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -24,6 +24,11 @@ PROBE_INTERVAL = 1.0
 RELOAD_INTERVAL = 1.0
 FALLBACK_SEARCH_INTERVAL = 2.0
 SAME_ROUTE_RETRIES = 5
+# The nodes are probed if a clean-up takes longer than this.
+CLEAN_UP_PROBE_DELAY = 0.1
+# The wait for it ends after the first of these times if no node responds, and otherwise after the second.
+CLEAN_UP_TIME_OFFLINE = 0.8
+CLEAN_UP_TIME_MAX = 5.0
 
 
 def backoff(failures: int) -> float:
@@ -111,8 +116,8 @@ class Transport:
         ends_at = started_at + (self.timeout if retry_for is None else retry_for)
         errors: dict[str, MangroveError] = {}
         for rounds in itertools.count():
-            if self.is_closed:
-                raise MangroveError("the client is closed")
+            if self.is_closed or request.is_withdrawn:
+                raise MangroveError("the client is closed" if self.is_closed else "the request was withdrawn")
             # Later rounds wait longer, in case the nodes are slow rather than dead.
             wait = min(self.timeout, max(request.attempt_timeout, (time.monotonic() - started_at) / 2))
             if outcome := await self._try_routes(request, wait, ends_at, errors, is_first=not rounds):
@@ -123,6 +128,15 @@ class Transport:
         cause = max(errors.values(), key=lambda error: (not is_outside_scope(error), error.type is not None))
         raise UnavailableError("; ".join(map(str, errors.values())), cause.type, cause.status) from cause
 
+    async def send_directly(self, request: Request[T], offset: int) -> T:
+        """Tries only the endpoint that is `offset` places after the current one, without a probe."""
+        if self.is_closed:
+            raise MangroveError("the client is closed")
+        current, urls, now = self._route, self._settings.urls, time.monotonic()
+        position = urls.index(current.url) if current.url in urls else 0
+        route = Route(urls[(position + offset) % len(urls)], current.is_fallback, responded_at=now)
+        return await self._attempt(route, request, request.attempt_timeout, now)
+
     def current_route(self) -> Route:
         """Returns the route that worked last. If that is a fallback, a background task looks for a better one."""
         if self._route.is_fallback and time.monotonic() - self._searched_at > FALLBACK_SEARCH_INTERVAL:
@@ -130,14 +144,22 @@ class Transport:
             self.runtime.spawn("search", self._leave_fallback(), is_short=True)
         return self._route
 
-    @property
-    def answered_at(self) -> float:
-        """The time at which any node last responded, even with an error."""
-        return self._exchanger.answered_at
+    async def wait_for_clean_up(self, ends: Sequence[Signal]) -> None:
+        """Waits for tasks that delete keys, within the time that a program has to stop."""
+        started_at = time.monotonic()
 
-    def probe_all(self) -> None:
+        async def have_ended_after(seconds: float) -> bool:
+            for end in ends:
+                if not await end.wait_for(started_at + seconds - time.monotonic()):
+                    return False
+            return True
+
+        if await have_ended_after(CLEAN_UP_PROBE_DELAY) or self.is_closed:
+            return
         for url in self._settings.urls:
             self._probe(url, ATTEMPT_TIMEOUT, should_close=False)
+        if not await have_ended_after(CLEAN_UP_TIME_OFFLINE) and self._exchanger.answered_at >= started_at:
+            await have_ended_after(CLEAN_UP_TIME_MAX)
 
     async def _leave_fallback(self) -> None:
         previous = self._route
