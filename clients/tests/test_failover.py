@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -10,7 +11,7 @@ import pytest
 import urllib3
 
 import mangrove
-from servers import Balancer, Cluster, Connect, reserve_port, spawn, start_nginx, text, wait_until
+from servers import Balancer, Cluster, Connect, Mock, problem, reserve_port, spawn, start_nginx, text, wait_until
 
 
 def cut_off_first_node(cluster: Cluster) -> None:
@@ -41,6 +42,22 @@ def test_no_reachable_node_is_a_typed_error(connect: Connect, cleanup: ExitStack
         kv.put("a", "")
     with pytest.raises(mangrove.UnavailableError):
         kv.mirror("a", timeout=0.3)
+
+
+def test_error_gives_the_cause_of_each_endpoint(connect: Connect, mock: Mock, cleanup: ExitStack) -> None:
+    refusing, untrusted = f"127.0.0.1:{reserve_port(cleanup)}", Mock(cleanup).url.replace("http", "https")
+    mock.send(*[problem(503, "overloaded"), None] * 100)
+    with pytest.raises(mangrove.UnavailableError) as raised:
+        connect(endpoints=[untrusted, mock.url, refusing]).get("a", timeout=3)
+    for url, cause in (untrusted, "SSL"), (mock.url, "overloaded"), (refusing, "(?i:refused|connect call failed)"):
+        assert re.search(f"{url} [^;]*{cause}", str(raised.value))
+
+
+def test_error_keeps_a_cause_that_its_last_attempt_had_no_time_to_learn(connect: Connect, mock: Mock) -> None:
+    # The node responds only in the first round.
+    mock.send(*[problem(503, "overloaded"), None] * 2)
+    with pytest.raises(mangrove.UnavailableError, match="overloaded"):
+        connect(endpoints=mock.url).get("a", timeout=2)
 
 
 def test_refusal_of_a_scoped_follower_is_final_only_without_another_node(

@@ -84,6 +84,7 @@ export class Transport {
     const errors = new Map();
     let rounds = 0;
     do {
+      const earlierErrors = [...errors];
       // Later rounds wait longer, in case the nodes are slow rather than dead.
       const wait = Math.min(this.timeout, Math.max(request.attemptTimeout ?? ATTEMPT_TIMEOUT, (now() - startedAt) / 2));
       const attempt = { wait, deadline, signal };
@@ -111,6 +112,8 @@ export class Transport {
           if (now() >= deadline) break;
         }
       }
+      // The deadline has cut this round short, so the previous one has the real causes.
+      if (now() >= deadline) for (const [url, error] of earlierErrors) errors.set(url, error);
       await sleep(Math.min(backoff(rounds++), endsAt - now()), stop, signal, this.closed);
       signal?.throwIfAborted();
       this.closed.throwIfAborted();
@@ -278,6 +281,8 @@ export class Transport {
       this.#settings.reload();
     }
     const pending = new Map(this.#settings.urls.map((url) => [url, this.#probe(url, attempt, this.#route.isFallback)]));
+    // The request may end at its deadline before this generator is resumed.
+    for (const [url, probe] of pending) probe.then(({ error }) => error && !errors.has(url) && errors.set(url, error));
     const doubtedUrl = this.#route.lacksMajority ? this.#route.url : undefined;
     const fallbacks = [];
     while (pending.size) {

@@ -81,6 +81,9 @@ class Search:
         while True:
             self._changed.clear()
             is_running = not all(probe.is_done for probe in self._pending)
+            for probe in self._pending:
+                if probe.is_done and probe.error:
+                    self._errors[probe.route.url] = probe.error
             trusted = (probe for probe in self._pending if probe.route.url != self._doubted_url)
             if ready := next((probe for probe in trusted if probe.is_done and not probe.error), None):
                 self._pending.remove(ready)
@@ -118,10 +121,14 @@ class Transport:
         for rounds in itertools.count():
             if self.is_closed or request.is_withdrawn:
                 raise MangroveError("the client is closed" if self.is_closed else "the request was withdrawn")
+            earlier_errors = errors.copy()
             # Later rounds wait longer, in case the nodes are slow rather than dead.
             wait = min(self.timeout, max(request.attempt_timeout, (time.monotonic() - started_at) / 2))
             if outcome := await self._try_routes(request, wait, ends_at, errors, is_first=not rounds):
                 return outcome
+            # The deadline has cut this round short, so the previous one has the real causes.
+            if time.monotonic() >= request.deadline:
+                errors |= earlier_errors
             stop = stop or self.runtime.signal()
             if await stop.wait_for(min(backoff(rounds), ends_at - time.monotonic())) or time.monotonic() >= ends_at:
                 break
