@@ -20,10 +20,12 @@ AMBIGUOUS = [
     "",
     response(502, "<html>"),
     response(503, "null"),
+    response(503, "<html>", "Retry-After: 0\r\n"),
+    response(504, "<html>", "Retry-After: 0\r\n"),
     response(200, "<html>"),
     response(200, "12345")[:-2],
     problem(500, "internal"),
-    problem(503, "timed-out"),
+    problem(503, "timed-out", "Retry-After: 0\r\n"),
     problem(503, "writes-stopped"),
 ]
 
@@ -55,7 +57,7 @@ def test_write_that_may_be_stored_is_not_repeated(connect: Connect, mock: Mock) 
             kv.put("a", "")
         with pytest.raises(mangrove.OutcomeUnknownError):
             kv.delete("a")
-    mock.send(problem(503, "too-few-copies"), None)
+    mock.send(problem(503, "too-few-copies", "Retry-After: 0\r\n"), None)
     with pytest.raises(mangrove.TooFewCopiesError):
         kv.put("a", "")
     with pytest.raises(mangrove.OutcomeUnknownError):
