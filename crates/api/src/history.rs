@@ -167,6 +167,12 @@ pub struct Undone {
     pub restored_keys: Vec<String>,
     /// Up to 20 of the keys that were left alone, percent-encoded.
     pub newer_keys: Vec<String>,
+    /// The number of keys that were left alone, because they hold a lock or held one then. Omitted if zero.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub locked: u64,
+    /// Up to 20 of those keys, percent-encoded. Omitted if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub locked_keys: Vec<String>,
     /// One sentence for each reason why further keys may not have been restored.
     pub problems: Vec<String>,
     /// One sentence for each reason why the undo of a single write may have missed a later delete. Omitted if empty.
@@ -176,6 +182,10 @@ pub struct Undone {
     pub next: Option<String>,
 }
 
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
 impl Undone {
     /// Adds the result of a later request, and takes its `next`.
     pub fn add(&mut self, mut later: Self) {
@@ -183,10 +193,12 @@ impl Undone {
         self.restored = self.restored.saturating_add(later.restored);
         self.unchanged = self.unchanged.saturating_add(later.unchanged);
         self.newer = self.newer.saturating_add(later.newer);
+        self.locked = self.locked.saturating_add(later.locked);
         self.next = later.next;
         for (list, more) in [
             (&mut self.restored_keys, later.restored_keys),
             (&mut self.newer_keys, later.newer_keys),
+            (&mut self.locked_keys, later.locked_keys),
             (&mut self.problems, later.problems),
             (&mut self.warnings, later.warnings),
         ] {
@@ -227,6 +239,12 @@ pub struct Restored {
     pub restored_keys: Vec<String>,
     /// Up to 20 of the deleted keys, percent-encoded.
     pub deleted_keys: Vec<String>,
+    /// The number of keys that were left alone, because they hold a lock or held one then. Omitted if zero.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub locked: u64,
+    /// Up to 20 of those keys, percent-encoded. Omitted if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub locked_keys: Vec<String>,
     /// One sentence for each reason why keys may not have their earlier state.
     pub problems: Vec<String>,
     /// The `start` for the next request, or null if all keys were processed.
@@ -238,12 +256,14 @@ impl Restored {
     pub fn add(&mut self, mut later: Self) {
         self.restored = self.restored.saturating_add(later.restored);
         self.deleted = self.deleted.saturating_add(later.deleted);
+        self.locked = self.locked.saturating_add(later.locked);
         self.unchanged = self.unchanged.saturating_add(later.unchanged);
         self.next = later.next;
         later.problems.retain(|problem| !self.problems.contains(problem));
         for (list, more) in [
             (&mut self.restored_keys, later.restored_keys),
             (&mut self.deleted_keys, later.deleted_keys),
+            (&mut self.locked_keys, later.locked_keys),
             (&mut self.problems, later.problems),
         ] {
             list.extend(more);

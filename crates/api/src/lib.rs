@@ -68,7 +68,7 @@ pub use roster::{
 };
 pub use tokens::{AccessToken, NewAccessToken, TokensView};
 pub use transfer::{
-    Changed, DRY_RUN_CHANGES_MAX, Imported, Recovered, RecoveredKey, RecoveryOutcome, Refused,
+    Changed, DRY_RUN_CHANGES_MAX, Imported, Recovered, RecoveredKey, RecoveryOutcome, Refused, Skipped,
 };
 pub use tree::{TreeEntry, TreePart, TreeRange};
 pub use types::{COUNTER_CONTENT_TYPE, HASH_CONTENT_TYPE, HashView, SET_CONTENT_TYPE, SetView, type_name};

@@ -27,6 +27,13 @@ pub struct Imported {
     pub deleted: u64,
     /// The number of values that were skipped because they have expired.
     pub expired: u64,
+    /// The number of values that were skipped because they are locks, or because their keys hold one.
+    #[serde(default)]
+    pub locked: u64,
+    /// The keys that were left alone as locks. For an export of another cluster, also those that have a newer value or were
+    /// deleted. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<Skipped>,
     /// The keys for which the import rejected all values.
     pub refused: Vec<Refused>,
     /// In a dry run, the first 1,000 keys that would be written. Omitted if there are none.
@@ -55,6 +62,31 @@ enum ImportChange {
     Brought,
     BroughtBack,
     Restored,
+}
+
+/// A key that an import has left alone.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = SkippedView))]
+#[non_exhaustive]
+pub struct Skipped {
+    /// The key, percent-encoded in JSON.
+    pub key: String,
+    /// The counter that includes the key's values: `locked`, `newer` or `deleted`.
+    pub reason: String,
+}
+
+impl Skipped {
+    /// The `reason` of a lock.
+    pub const LOCKED: &str = "locked";
+    /// The `reason` of a key that has another value.
+    pub const NEWER: &str = "newer";
+    /// The `reason` of a key that was deleted.
+    pub const DELETED: &str = "deleted";
+
+    /// Names a key with the reason why it was skipped.
+    pub fn new(key: &model::Key, reason: &str) -> Self {
+        Self { key: key.to_percent(), reason: reason.to_owned() }
+    }
 }
 
 /// A key whose values an import rejected.
@@ -91,6 +123,9 @@ pub struct RecoveredKey {
     pub ttl: Option<RecoveryOutcome>,
     /// The reason why the key was left unchanged, or null if the entry was accepted.
     pub refused: Option<String>,
+    /// Whether the key was left unchanged because it or the entry holds a lock. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub locked: bool,
 }
 
 /// What a recovery did with one write.

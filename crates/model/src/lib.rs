@@ -25,6 +25,7 @@
 //! | `component`, `counter` | the parts of counters, hashes and sets, and the sum of a counter |
 //! | `ttl` | the effective expiry of siblings, and the removal of expired ones |
 //! | `value` | [`Value`]: what a client sees of an entry |
+//! | `lock` | which values count as locks |
 //! | `operation` | [`Operation`]: a client's change to a counter, hash, set or TTL |
 //! | `canonical` | the canonical encoding that is hashed |
 //! | `compact` | the encoding of an entry in the store |
@@ -56,6 +57,7 @@ mod frozen;
 pub mod hex;
 mod ids;
 mod key;
+mod lock;
 mod operation;
 mod options;
 mod patch;
@@ -81,6 +83,7 @@ pub use export::{
 };
 pub use ids::{ClusterId, DigestKey, Hash, IdError, NodeId, WriterId};
 pub use key::{KEY_BYTES_MAX, Key, KeyError, RESERVED_PREFIX, Token, prefix_from_percent, prefix_to_percent};
+pub use lock::has_lock_format;
 pub use operation::{Action, Condition, NewTtl, Operation, Outcome, Part};
 pub use options::{HowMany, HowManyError, Preconditions, SiblingSelection, Tags, TagsError};
 pub use patch::Patch;

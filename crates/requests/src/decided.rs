@@ -183,7 +183,7 @@ impl Change for DecidedRequest {
         let quotas = QuotaTransaction::new(Arc::clone(&self.quotas), &self.limits, now_ms, horizon);
         let editor = EntryEditor {
             limits: &self.limits,
-            snapshot: self.snapshot,
+            snapshot: ServingSnapshot { is_sole_voter: false, ..self.snapshot },
             incarnation: attempt.writer,
             clock: env.clock,
             wall_ms: env.now.wall_ms,

@@ -16,6 +16,7 @@
 //! | [`import`] | importing values from an export |
 //! | [`recovery`] | applying the writes that only a removed member had |
 //! | [`undo`] | returning a key to its state before a recorded change |
+//! | [`locks`] | which keys those three must leave alone |
 //! | [`reads`] | which members take part in a read, and what the client receives |
 //! | [`context_tokens`] | which siblings the context token of a response covers |
 //!
@@ -25,6 +26,7 @@ pub mod context_tokens;
 pub mod coordinator;
 pub mod decided;
 pub mod import;
+pub mod locks;
 pub mod operations;
 pub mod quotas;
 pub mod reads;
@@ -77,6 +79,8 @@ pub struct ServingSnapshot {
     /// Whether the siblings that seem expired are known to be so. A member with peers sets this after a read that
     /// [confirms it](gossip::policy::write_reads::confirms_expiry).
     pub is_expiry_confirmed: bool,
+    /// Whether this node decides conditions by itself, because it is the only member.
+    pub is_sole_voter: bool,
 }
 
 /// Returns the snapshot under which to serve a request, or `None` if the node must reject it.
@@ -99,6 +103,7 @@ pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Op
         node_writer: status.node.0,
         started_at: status.started_at,
         is_expiry_confirmed: status.members.len() == 1,
+        is_sole_voter: status.decisions.is_sole_voter,
     })
 }
 

@@ -31,6 +31,12 @@ pub struct Effect {
     pub writes: bool,
     /// Whether a later change keeps the key, or a part of it, from returning.
     pub skips: bool,
+    /// Whether the key is left alone because of a lock.
+    pub is_locked: bool,
+}
+
+impl Effect {
+    pub const LOCKED: Self = Self { writes: false, skips: false, is_locked: true };
 }
 
 /// The edits that return one stored entry to an earlier state.
@@ -142,7 +148,7 @@ impl Plan {
     }
 
     pub fn effect(&self) -> Effect {
-        Effect { writes: !self.edits.is_empty(), skips: self.skips }
+        Effect { writes: !self.edits.is_empty(), skips: self.skips, is_locked: false }
     }
 
     /// Edits the entry for which the plan was made. Returns `None` if there is nothing to write.

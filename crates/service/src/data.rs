@@ -248,6 +248,8 @@ pub struct WriteOptions {
     pub conditions: Preconditions,
     /// Whether this node checks the preconditions by itself, whatever `w` is. Only the node's own writes set this.
     pub checks_locally: bool,
+    /// Whether a put or delete without preconditions fails like one with them if the key holds a lock. Imports set this.
+    pub spares_lock: bool,
     /// The request's tracing span, if the request is traced.
     pub trace: Option<SpanRef>,
 }

@@ -26,6 +26,7 @@ use self::from_directory::{DirectoryScan, FileOutcome, ImportTarget, PutError, S
 use crate::arguments::keys;
 use crate::endpoint::{EndpointArgs, RemoteClient};
 use crate::operations::delete::delete_keys;
+use crate::transfer::locks::{LOCK_REASON, find_locks};
 use crate::transfer::skipped::{
     SkipReason, SkippedPath, SkippedPathView, display_path, fail_if_skipped, render_skipped_table,
     unchanged_note,
@@ -44,7 +45,7 @@ const CONSECUTIVE_FAILURES_MAX: usize = 20;
 /// `etcdctl get --prefix '' -w json`, and may be compressed with gzip or Zstandard.
 ///
 /// Values that already exist are not written again, so an import is safe to repeat. By default, importing an
-/// export keeps newer values and does not undo deletes; see --restore and --bring-back. Exits with 3 if files
+/// export keeps newer values and does not undo deletes; see --restore and --bring-back. Locks are left alone. Exits with 3 if files
 /// were skipped, or if --restore reads a file that lacks some of etcd's keys.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
@@ -105,6 +106,8 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
             prune::find_keys_without_file(&remote.client, &directory, &prefix, &arguments.exclude, &scan)
                 .await?;
     }
+    let mut locks = find_locks(&remote.client, &added_keys).await;
+    added_keys.retain(|key| !locks.contains(key));
     warn_about_likely_mistakes(&directory, &prefix, &scan);
     let mut summary = if dry_run {
         // If the keys cannot be read, every file would appear to have changed.
@@ -120,9 +123,10 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
     // The old key of a renamed file must stay until the new one exists.
     if summary.has_all_regular_files() {
         if !dry_run {
-            delete_keys(&remote.client, &added_keys).await?;
+            locks.extend(delete_keys(&remote.client, &added_keys).await?);
+            added_keys.retain(|key| !locks.contains(key));
         }
-        summary.deleted_keys = added_keys;
+        (summary.deleted_keys, summary.kept_locks) = (added_keys, locks);
     } else if !added_keys.is_empty() {
         output::print_stderr(
             "warning: --delete-added deletes nothing until every file is imported or matches --exclude",
@@ -205,6 +209,8 @@ struct DirectoryImportSummary {
     is_dry_run: bool,
     written_keys: Vec<Key>,
     deleted_keys: Vec<Key>,
+    /// The keys without a file that `--delete-added` has left alone.
+    kept_locks: Vec<Key>,
 }
 
 /// The output of `import --dir --json`. The serialized field names are a stable interface.
@@ -222,6 +228,8 @@ struct DirectoryImportView {
     #[serde(rename = "left")]
     not_attempted: usize,
     deleted_added: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    locked_keys: Vec<String>,
     /// The keys that a dry run would write or delete.
     #[serde(skip_serializing_if = "Option::is_none")]
     changes: Option<Vec<Changed>>,
@@ -253,10 +261,9 @@ impl DirectoryImportSummary {
 
     fn has_all_regular_files(&self) -> bool {
         self.failures.is_empty()
-            && self
-                .skipped
-                .iter()
-                .all(|path| matches!(path.reason, SkipReason::Symlink | SkipReason::NotRegularFile))
+            && self.skipped.iter().all(|path| {
+                matches!(path.reason, SkipReason::Symlink | SkipReason::NotRegularFile | SkipReason::Lock)
+            })
     }
 
     fn changes(&self) -> impl Iterator<Item = Changed> {
@@ -282,6 +289,7 @@ impl DirectoryImportSummary {
             aborted: self.not_attempted > 0,
             not_attempted: self.not_attempted,
             deleted_added: self.deleted_keys.len(),
+            locked_keys: self.kept_locks.iter().map(Key::to_percent).collect(),
             changes: self.is_dry_run.then(|| self.changes().collect()),
         }
     }
@@ -306,6 +314,9 @@ impl DirectoryImportSummary {
             let keys = pluralize(self.deleted_keys.len() as u64, "key", "keys");
             text.push_str(&format!("{tense}deleted: {keys} without a file\n"));
         }
+        text.extend(
+            self.kept_locks.iter().map(|key| format!("skipped: {}: {LOCK_REASON}\n", key.to_percent())),
+        );
         if !self.skipped.is_empty() {
             text.push_str(&format!(
                 "skipped {}:\n{}",
@@ -339,6 +350,7 @@ impl ImportTarget for RemoteClient {
         match self.client.put_with(&file.key, value, &options).await {
             Ok(_) => Ok(()),
             Err(Error::Problem(problem)) if problem.status == 413 => Err(PutError::TooLarge),
+            Err(error) if error.is_failed_condition() => Err(PutError::Lock),
             Err(error) if is_retryable(&error) => Err(PutError::Retryable(error_message(error, is_write))),
             Err(error) => Err(PutError::Failed(error_message(error, is_write))),
         }
@@ -362,8 +374,9 @@ impl ImportTarget for RemoteClient {
 struct DryRunTarget<'a>(&'a RemoteClient);
 
 impl ImportTarget for DryRunTarget<'_> {
-    async fn put(&self, _: &SourceFile, _: Bytes, _: &str) -> Result<(), PutError> {
-        Ok(())
+    async fn put(&self, file: &SourceFile, _: Bytes, _: &str) -> Result<(), PutError> {
+        let locks = find_locks(&self.0.client, std::slice::from_ref(&file.key)).await;
+        if locks.is_empty() { Ok(()) } else { Err(PutError::Lock) }
     }
 
     async fn has_value(&self, file: &SourceFile, value: &Bytes, content_type: &str) -> bool {

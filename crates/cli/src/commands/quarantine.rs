@@ -23,7 +23,7 @@ use command::error::CliError;
 use command::explain::ValueError;
 use command::output::{self, Screen, TableCell, format_bytes};
 use jiff::Timestamp;
-use model::{ClusterId, Component, Contents, Dot, Key, Kind, Sibling};
+use model::{ClusterId, Component, Contents, Dot, Key, Kind, Sibling, has_lock_format};
 use serde::Serialize;
 use service::{render, rfc3339};
 use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
@@ -31,6 +31,7 @@ use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 use self::recovery::Recovery;
 use crate::arguments::keys::{self, NonOptionParser};
 use crate::endpoint::{EndpointArgs, RemoteClient};
+use crate::transfer::locks::{LOCK_REASON, find_locks};
 
 /// The name of the quarantine file in a data directory.
 const FILE_NAME: &str = "quarantine";
@@ -421,6 +422,8 @@ enum ImportOutcome {
     Superseded,
     /// The value has expired since it was quarantined.
     Expired,
+    /// The value is a lock, or its key holds one.
+    Locked,
     /// The node rejected this particular value.
     Refused,
 }
@@ -468,6 +471,7 @@ struct ImportReport {
     already_present: usize,
     superseded: usize,
     expired: usize,
+    locked: usize,
     refused: usize,
     values: Vec<ImportRow>,
 }
@@ -481,6 +485,7 @@ impl ImportReport {
             already_present,
             superseded: count(ImportOutcome::Superseded),
             expired: count(ImportOutcome::Expired),
+            locked: count(ImportOutcome::Locked),
             refused: count(ImportOutcome::Refused),
             values,
         }
@@ -520,6 +525,14 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
     for item in &items {
         rows.push(plan_import(&remote, item).await?);
     }
+    let locks = find_locks(&remote.client, &Vec::from_iter(items.iter().map(|item| item.key.clone()))).await;
+    for (item, row) in items.iter().zip(&mut rows) {
+        if row.outcome == ImportOutcome::Added
+            && (locks.contains(&item.key) || item.sibling().is_some_and(is_own_lock))
+        {
+            row.outcome = ImportOutcome::Locked;
+        }
+    }
     rows.append(&mut recovered_rows);
     let mut report = ImportReport::from_rows(rows);
     if !arguments.json {
@@ -540,15 +553,20 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
     if arguments.json {
         output::print_json(&report)?;
     } else {
-        let ImportReport { added, already_present, superseded, expired, refused, .. } = report;
+        let ImportReport { added, already_present, superseded, expired, locked, refused, .. } = report;
         let verb = if arguments.dry_run { "would be added" } else { "added" };
         let optional = |count, label| if count == 0 { String::new() } else { format!(", {count} {label}") };
-        let others = optional(superseded, "superseded") + &optional(refused, "refused");
+        let others =
+            optional(superseded, "superseded") + &optional(locked, "locked") + &optional(refused, "refused");
         output::print(format!(
             "{added} values {verb}, {already_present} already present, {expired} expired{others}\n"
         ))?;
     }
     report.fail_if_any_refused()
+}
+
+fn is_own_lock(value: &Sibling) -> bool {
+    value.expiry().time().is_some() && has_lock_format(value.value(), value.content_type())
 }
 
 /// Decides the outcome for one write from the current siblings of its key.
@@ -586,7 +604,7 @@ async fn import_values(
     for (item, row) in items.iter().zip(&mut rows).filter(|(_, row)| row.outcome == ImportOutcome::Added) {
         let Some(sibling) = item.sibling() else { continue };
         match import_value(remote, &item.key, sibling).await {
-            Ok(()) => {}
+            Ok(outcome) => row.outcome = outcome,
             Err(ValueError::Rejected(reason)) => {
                 (row.outcome, row.reason) = (ImportOutcome::Refused, Some(reason));
             }
@@ -651,7 +669,11 @@ fn remaining_ttl(value: &Sibling) -> Option<Duration> {
     Some(Duration::from_millis(expiry_ms.saturating_sub(now_ms)))
 }
 
-async fn import_value(remote: &RemoteClient, key: &Key, value: &Sibling) -> Result<(), ValueError> {
+async fn import_value(
+    remote: &RemoteClient,
+    key: &Key,
+    value: &Sibling,
+) -> Result<ImportOutcome, ValueError> {
     let options = PutOptions {
         content_type: value.content_type().map(str::to_owned),
         ttl: remaining_ttl(value).map(|ttl| ttl.max(Duration::from_millis(1))),
@@ -659,8 +681,11 @@ async fn import_value(remote: &RemoteClient, key: &Key, value: &Sibling) -> Resu
         add: true,
         ..PutOptions::default()
     };
-    let result = remote.client.put_with(key, value.value().clone(), &options).await;
-    result.map(drop).map_err(|error| ValueError::classify(error, /* is_write */ true))
+    match remote.client.clone().for_import().put_with(key, value.value().clone(), &options).await {
+        Ok(_) => Ok(ImportOutcome::Added),
+        Err(error) if error.is_failed_condition() => Ok(ImportOutcome::Locked),
+        Err(error) => Err(ValueError::classify(error, /* is_write */ true)),
+    }
 }
 
 fn render_table(screen: Screen, rows: &[ImportRow]) -> String {
@@ -670,6 +695,7 @@ fn render_table(screen: Screen, rows: &[ImportRow]) -> String {
                 "already present, or handled by an earlier import".to_owned()
             }
             (ImportOutcome::Expired, _) => "expired".to_owned(),
+            (ImportOutcome::Locked, _) => format!("skipped: {LOCK_REASON}"),
             (ImportOutcome::Refused, _) => "refused".to_owned(),
             (ImportOutcome::Superseded, _) => {
                 "skipped: replaced since, or gone (--bring-back restores what is gone)".to_owned()

@@ -18,7 +18,7 @@ const ID_DIGITS_MIN: usize = 5;
 
 /// Undo a range delete or a recorded write, or return recorded keys to an earlier time
 ///
-/// With an ID, whatever was changed or deleted later stays as it is. With --to, all later changes are reversed. It is
+/// With an ID, whatever was changed or deleted later stays as it is. With --to, all later changes are reversed. Locks are left alone. It is
 /// safe to repeat the command with the same ID or time. If the cluster requires tokens, this needs an admin token. The
 /// exit code is 3 if some keys were skipped, or if records may be missing.
 #[derive(Debug, Args)]
@@ -139,8 +139,8 @@ async fn restore(client: &Client, arguments: &UndoArgs, dry_run: bool) -> Result
 
 async fn undo(client: &Client, request: UndoRequest) -> Result<Report, CliError> {
     let undone = client.undo(&request).await.map_err(explain(request.dry_run))?;
-    let Undone { restored, restored_keys, unchanged, problems, .. } = undone.clone();
-    let rest = Restored { unchanged, problems, ..Restored::default() };
+    let Undone { restored, restored_keys, unchanged, locked, locked_keys, problems, .. } = undone.clone();
+    let rest = Restored { unchanged, locked, locked_keys, problems, ..Restored::default() };
     let keys = match deletes_key(client, &undone, &request).await {
         Some(true) => Restored { deleted: restored, deleted_keys: restored_keys, ..rest },
         _ => Restored { restored, restored_keys, ..rest },
@@ -177,12 +177,16 @@ async fn deletes_key(client: &Client, undone: &Undone, request: &UndoRequest) ->
 
 impl Report {
     fn list_keys(&self) -> String {
-        let Restored { restored, restored_keys, deleted, deleted_keys, .. } = &self.keys;
+        let Restored { restored, restored_keys, deleted, deleted_keys, locked, locked_keys, .. } = &self.keys;
         let skipped = self.undone.iter().map(|undone| ("skip   ", &undone.newer_keys, &undone.newer));
         let mut text = String::new();
-        for (label, keys, count) in [("restore", restored_keys, restored), ("delete ", deleted_keys, deleted)]
-            .into_iter()
-            .chain(skipped)
+        for (label, keys, count) in [
+            ("restore", restored_keys, restored),
+            ("delete ", deleted_keys, deleted),
+            ("lock   ", locked_keys, locked),
+        ]
+        .into_iter()
+        .chain(skipped)
         {
             text.extend(keys.iter().map(|key| format!("{label}  {}\n", sanitize(key))));
             if let more @ 1.. = count.saturating_sub(keys.len() as u64) {
@@ -226,7 +230,13 @@ impl Report {
                 pluralize(undone.newer, "key that was", "keys that were")
             )
         });
-        let problems: Vec<String> = skipped.into_iter().chain(self.keys.problems).collect();
+        let locks = (self.keys.locked > 0).then(|| {
+            format!(
+                "the undo skips {}, which only a holder may write.",
+                pluralize(self.keys.locked, "lock", "locks")
+            )
+        });
+        let problems: Vec<String> = skipped.into_iter().chain(locks).chain(self.keys.problems).collect();
         if problems.is_empty() { Ok(()) } else { Err(CliError::Partial(sanitize(&problems.join(" ")))) }
     }
 }

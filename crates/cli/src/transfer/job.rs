@@ -51,8 +51,11 @@ impl ImportJob<'_> {
         }
         let mut uploader = Uploader::new(&self.remote.client);
         let mut progress = StatusLine::new(file.size_bytes, self.json);
-        let mut report =
-            ImportReport { prefix: self.effective_prefix(&file.header)?, ..ImportReport::default() };
+        let mut report = ImportReport {
+            prefix: self.effective_prefix(&file.header)?,
+            is_migration: file.is_dump(),
+            ..ImportReport::default()
+        };
         let mut chunk = ImportChunk::new(&file, file.offset);
         let mut tokens = ImportChunk::for_tokens(&file);
         loop {

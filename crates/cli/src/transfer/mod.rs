@@ -7,6 +7,7 @@ mod dump;
 pub(crate) mod export_file;
 pub(crate) mod input;
 pub(crate) mod job;
+pub(crate) mod locks;
 pub(crate) mod mode;
 mod pipeline;
 pub(crate) mod report;

@@ -1,14 +1,16 @@
 //! Counts and renders what an import has done, or would do, with the values of a file.
 
-use api::DRY_RUN_CHANGES_MAX;
+use api::{DRY_RUN_CHANGES_MAX, Skipped};
 use client::{Changed, Imported, Refused};
-use command::output::{Colour, Screen, TableCell, pluralize, sanitize};
+use command::output::{self, Colour, Screen, TableCell, pluralize, sanitize};
 use serde::Serialize;
 
+use super::locks::LOCK_REASON;
 use super::source::DumpReport;
 
-/// The maximum number of refused entries that are listed individually.
-const LISTED_REFUSALS_MAX: usize = 1_000;
+/// The report holds this many refused keys, and as many skipped ones. Further or longer keys go to stderr at once.
+const LISTED_KEYS_MAX: usize = 1_000;
+const LISTED_KEY_CHARS_MAX: usize = 16 << 10;
 
 /// The output of `import FILE --json`.
 #[derive(Debug, Default, Serialize)]
@@ -22,7 +24,7 @@ pub(crate) struct ImportReport {
     /// counts values that were already present.
     #[serde(flatten)]
     pub(crate) outcomes: Imported,
-    /// The number of refused entries. Only the first `LISTED_REFUSALS_MAX` are listed.
+    /// The number of refused entries. Only the first `LISTED_KEYS_MAX` are listed.
     pub(crate) refused_entries: u64,
     /// The number of keys that the restore deleted because they were added after the export.
     #[serde(rename = "deleted_added")]
@@ -42,6 +44,9 @@ pub(crate) struct ImportReport {
     /// The prefix that the import covered.
     #[serde(skip)]
     pub(crate) prefix: Vec<u8>,
+    /// Whether the file comes from Consul or etcd, so that every key that it loses is named.
+    #[serde(skip)]
+    pub(super) is_migration: bool,
 }
 
 impl ImportReport {
@@ -60,6 +65,8 @@ impl ImportReport {
             newer,
             deleted,
             expired,
+            locked,
+            skipped,
             refused,
             changes,
         } = imported;
@@ -71,7 +78,9 @@ impl ImportReport {
         outcomes.newer += newer;
         outcomes.deleted += deleted;
         outcomes.expired += expired;
+        outcomes.locked += locked;
         self.record_changes(changes);
+        skipped.into_iter().for_each(|skipped| self.record_skip(skipped));
         refused.into_iter().for_each(|refusal| self.record_refusal(refusal));
     }
 
@@ -83,8 +92,21 @@ impl ImportReport {
 
     pub(super) fn record_refusal(&mut self, refused: Refused) {
         self.refused_entries += 1;
-        if self.outcomes.refused.len() < LISTED_REFUSALS_MAX {
+        if self.outcomes.refused.len() < LISTED_KEYS_MAX && refused.key.len() <= LISTED_KEY_CHARS_MAX {
             self.outcomes.refused.push(refused);
+        } else {
+            output::print_stderr(&describe_refusal(&refused));
+        }
+    }
+
+    pub(crate) fn record_skip(&mut self, skipped: Skipped) {
+        if !self.is_migration && skipped.reason != Skipped::LOCKED {
+            return;
+        }
+        if self.outcomes.skipped.len() < LISTED_KEYS_MAX {
+            self.outcomes.skipped.push(skipped);
+        } else {
+            output::print_stderr(&describe_skip(&skipped));
         }
     }
 
@@ -118,7 +140,7 @@ impl ImportReport {
 
     /// Renders the final report. The counts of all outcomes add up to the number of values processed.
     pub(crate) fn render(&self, dry_run: bool, screen: Screen) -> String {
-        let Imported { newer, deleted, expired, refused, .. } = &self.outcomes;
+        let Imported { newer, deleted, expired, locked, skipped, refused, .. } = &self.outcomes;
         let mut lines = vec![screen.paint(Colour::Green, &self.describe_progress(dry_run))];
         let mut add_line = |count: u64, label: &str| {
             if count > 0 {
@@ -129,7 +151,8 @@ impl ImportReport {
         add_line(*newer, "skipped: the key has another value; pass --restore to overwrite it");
         add_line(*deleted, &format!("skipped: deleted {when}; pass --bring-back to write deleted values"));
         add_line(*expired, "skipped: expired");
-        let not_refused = self.written_count() + self.outcomes.there + newer + deleted + expired;
+        add_line(*locked, "skipped: locked");
+        let not_refused = self.written_count() + self.outcomes.there + newer + deleted + expired + locked;
         add_line(self.total_values.saturating_sub(not_refused), "skipped: refused");
         if self.quotas > 0 {
             lines.push(format!("the keys include {}", pluralize(self.quotas, "quota", "quotas")));
@@ -148,9 +171,8 @@ impl ImportReport {
         }
         let warnings = self.dump.iter().flat_map(DumpReport::warnings);
         lines.extend(warnings.map(|line| screen.paint(Colour::Yellow, &line)));
-        lines.extend(refused.iter().map(|refusal| {
-            screen.paint(Colour::Red, &sanitize(&format!("refused: {}: {}", refusal.key, refusal.reason)))
-        }));
+        lines.extend(skipped.iter().map(|skipped| screen.paint(Colour::Yellow, &describe_skip(skipped))));
+        lines.extend(refused.iter().map(|refusal| screen.paint(Colour::Red, &describe_refusal(refusal))));
         self.changes_table(screen) + &lines.join("\n") + "\n"
     }
 
@@ -182,6 +204,20 @@ impl ImportReport {
         };
         format!("{table}{truncation_note}\n")
     }
+}
+
+fn describe_refusal(Refused { key, reason }: &Refused) -> String {
+    sanitize(&format!("refused: {key}: {reason}"))
+}
+
+fn describe_skip(Skipped { key, reason, .. }: &Skipped) -> String {
+    let reason = match reason.as_str() {
+        Skipped::LOCKED => LOCK_REASON,
+        Skipped::NEWER => "the key has another value",
+        Skipped::DELETED => "the key was deleted",
+        other => other,
+    };
+    sanitize(&format!("skipped: {key}: {reason}"))
 }
 
 /// The change label for a key that `--delete-added` deletes.

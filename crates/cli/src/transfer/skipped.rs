@@ -51,6 +51,7 @@ pub(crate) enum SkipReason {
     NameTooLong,
     PathBlocked,
     NameCollision,
+    Lock,
 }
 
 impl SkipReason {
@@ -75,6 +76,7 @@ impl SkipReason {
                 "its path conflicts with a directory, a link or another key's file".to_owned()
             }
             Self::NameCollision => "another key maps to the same file".to_owned(),
+            Self::Lock => "its key is a lock, which only its holder may write".to_owned(),
         }
     }
 }

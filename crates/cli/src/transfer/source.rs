@@ -24,7 +24,7 @@ use crate::arguments::keys::percent_encode;
 /// The number of keys that `--json` lists for each kind of loss, and the number that the text shows.
 const LISTED_KEYS_MAX: usize = 1_000;
 const SHOWN_KEYS_MAX: usize = 5;
-/// The number of bytes by which a report identifies an invalid key.
+/// The number of bytes by which a hint shows a key.
 const KEY_EXCERPT_BYTES: usize = 100;
 
 pub(super) struct Source<'a> {
@@ -87,8 +87,7 @@ impl<'a> Source<'a> {
             Format::Json => {
                 let items = parse_in_background(input.bytes)
                     .map_err(|error| CliError::Failed(format!("cannot start a thread: {error}")))?;
-                let header = ExportHeader { cluster: ClusterId([0; 16]), started_ms: 0, prefix: Vec::new() };
-                (header, 0, Reader::Dump(items, DumpReport::default()))
+                (foreign_header(), 0, Reader::Dump(items, DumpReport::default()))
             }
         };
         let filter = PrefixFilter { prefix, has_match: false, example: None };
@@ -174,6 +173,18 @@ impl<'a> Source<'a> {
     }
 }
 
+/// Returns the header of an export that comes from no cluster.
+pub(super) fn foreign_header() -> ExportHeader {
+    ExportHeader { cluster: ClusterId([0; 16]), started_ms: 0, prefix: Vec::new() }
+}
+
+/// Returns an entry whose value is older than any real write.
+pub(super) fn foreign_entry(value: Vec<u8>) -> Entry {
+    let (dot, mut entry) = (Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) }, Entry::default());
+    entry.insert(Sibling::new(dot, value.into(), None, Expiry::NEVER));
+    entry
+}
+
 /// The fields that `import --json` adds for a dump. The serialized names are a stable interface.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct DumpReport {
@@ -194,8 +205,7 @@ struct AffectedKeys {
 impl DumpReport {
     /// Converts a record to an entry, and notes what is lost.
     fn convert(&mut self, Record { key, value, losses, .. }: Record) -> Result<ExportEntry, Refused> {
-        let refuse =
-            |reason| Refused { key: percent_encode(key.get(..KEY_EXCERPT_BYTES).unwrap_or(&key)), reason };
+        let refuse = |reason| Refused { key: percent_encode(&key), reason };
         let key = match Key::new(key.clone()) {
             Ok(key) if key.is_reserved() => {
                 return Err(refuse("the key is reserved for Mangrove".to_owned()));
@@ -213,9 +223,7 @@ impl DumpReport {
             }
         }
         self.value_bytes_max = self.value_bytes_max.max(Some(value.len()));
-        let (dot, mut entry) = (Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) }, Entry::default());
-        entry.insert(Sibling::new(dot, value.into(), None, Expiry::NEVER));
-        Ok(ExportEntry { key, entry, hash: [0; 16] })
+        Ok(ExportEntry { key, entry: foreign_entry(value), hash: [0; 16] })
     }
 
     pub(crate) fn warnings(&self) -> Vec<String> {

@@ -129,6 +129,14 @@ impl EntryEditor<'_> {
         let mut edited = entry.clone();
         let number = self.run(&mut edited, current.as_ref(), &operation.action)?;
         if edited != *entry {
+            if operation.is_decided
+                && matches!(
+                    operation.action,
+                    Action::Replace { .. } | Action::UpdateTtl(_) | Action::ExtendTtl { .. }
+                )
+            {
+                self.mark_decision(&mut edited);
+            }
             let edited = match operation.action.added_bytes() {
                 Some(_) => self.finish_addition(edited, &[entry])?,
                 None => coordinator::compact_context(edited, self.snapshot.watermark, self.limits),

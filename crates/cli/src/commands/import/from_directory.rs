@@ -181,6 +181,8 @@ pub(crate) enum PutError {
     Retryable(String),
     /// The value exceeds the cluster's size limit.
     TooLarge,
+    /// The key holds a lock.
+    Lock,
     /// A permanent failure.
     Failed(String),
 }
@@ -212,6 +214,7 @@ pub(crate) async fn import_file(target: &impl ImportTarget, file: &SourceFile) -
         match target.put(file, value.clone(), content_type).await {
             Ok(()) => return FileOutcome::Written(size_bytes),
             Err(PutError::TooLarge) => return FileOutcome::Skipped(SkipReason::TooLarge),
+            Err(PutError::Lock) => return FileOutcome::Skipped(SkipReason::Lock),
             Err(PutError::Failed(reason)) => return FileOutcome::Failed(reason),
             Err(PutError::Retryable(reason)) => match delays.next() {
                 Some(delay) => tokio::time::sleep(Duration::from_millis(*delay)).await,

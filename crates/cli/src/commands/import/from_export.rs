@@ -11,6 +11,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
+use api::Skipped;
 use clap::Args;
 use client::{Changed, Client, Error, ImportOptions, KeyRange, Listing, Show};
 use command::error::CliError;
@@ -24,6 +25,7 @@ use crate::arguments::keys;
 use crate::endpoint::EndpointArgs;
 use crate::operations::delete::{DELETE_BATCH_KEYS, delete_keys};
 use crate::transfer::job::ImportJob;
+use crate::transfer::locks::find_locks;
 use crate::transfer::mode::{ImportMode, rerun_note};
 use crate::transfer::report::{DELETED_CHANGE_LABEL, ImportReport};
 use crate::transfer::source::DumpReport;
@@ -148,6 +150,10 @@ async fn import_missing(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Resu
         // `brought` counts missing values that were written. `brought_back` counts deleted values that were
         // written again.
         report.outcomes.brought += second_pass.outcomes.brought;
+        (report.outcomes.locked, report.outcomes.skipped) =
+            (second_pass.outcomes.locked, second_pass.outcomes.skipped);
+        (report.refused_entries, report.outcomes.refused) =
+            (second_pass.refused_entries, second_pass.outcomes.refused);
     }
     Ok(report)
 }
@@ -211,14 +217,15 @@ async fn restore_pass(job: &ImportJob<'_>, dry_run: bool) -> Result<ImportReport
         while let Some(keys) = added_keys.next().await {
             // `error.1` is the stream's error, without the partial chunk.
             let keys = keys.map_err(|error| error.1)?;
-            report.added_keys_deleted += keys.len() as u64;
+            let locks =
+                if dry_run { find_locks(&client, &keys).await } else { delete_keys(&client, &keys).await? };
+            report.added_keys_deleted += (keys.len() - locks.len()) as u64;
             if dry_run {
                 let change =
                     |key: &Key| Changed { key: key.to_percent(), change: DELETED_CHANGE_LABEL.to_owned() };
-                report.record_changes(keys.iter().map(change));
-            } else {
-                delete_keys(&client, &keys).await?;
+                report.record_changes(keys.iter().filter(|key| !locks.contains(key)).map(change));
             }
+            locks.iter().for_each(|key| report.record_skip(Skipped::new(key, Skipped::LOCKED)));
         }
     }
     Ok(report)

@@ -77,7 +77,10 @@ impl<'a> Recovery<'a> {
             let mut imported = Vec::new();
             for (saved, report) in batch.into_iter().zip(keys) {
                 let key_rows = build_rows(saved, &report);
-                if key_rows.iter().all(|row| row.outcome != ImportOutcome::Refused) {
+                if key_rows
+                    .iter()
+                    .all(|row| !matches!(row.outcome, ImportOutcome::Refused | ImportOutcome::Locked))
+                {
                     imported.push(saved);
                 }
                 rows.extend(key_rows);
@@ -127,6 +130,7 @@ fn build_rows(saved: &QuarantinedEntry, report: &RecoveredKey) -> Vec<ImportRow>
         };
         let (outcome, reason) = match outcome.unwrap_or(RecoveryOutcome::There) {
             _ if report.refused.is_some() => (ImportOutcome::Refused, report.refused.clone()),
+            _ if report.locked => (ImportOutcome::Locked, None),
             RecoveryOutcome::Brought => (ImportOutcome::Added, None),
             RecoveryOutcome::There => (ImportOutcome::AlreadyPresent, None),
             RecoveryOutcome::Superseded => (ImportOutcome::Superseded, None),

@@ -68,7 +68,15 @@ pub(crate) async fn run_batch<S: Service>(
     let format = batch_format(&parts.headers)?;
     let limits = BodyLimits { bytes_max: BATCH_BYTES_MAX, ..app.body_limits };
     let (bytes, mut reservation) = app.read_body(&mut body, &limits).await.map_err(reword_too_large_error)?;
-    let (operation_metas, operations) = parse_batch(&bytes, format)?;
+    let (operation_metas, mut operations) = parse_batch(&bytes, format)?;
+    let is_import = parts.headers.contains_key(IMPORT);
+    for operation in &mut operations {
+        if let service::BatchOperation::Put(service::PutRequest { options, .. })
+        | service::BatchOperation::Delete(service::DeleteRequest { options, .. }) = operation
+        {
+            options.spares_lock = is_import;
+        }
+    }
     let parsed_bytes = bytes.len() + operations.len() * OPERATION_OVERHEAD_BYTES;
     app.options.limits.request_memory.grow(&mut reservation, parsed_bytes)?;
     // A member frees the body here. A follower may have to forward it.
@@ -86,7 +94,7 @@ pub(crate) async fn run_batch<S: Service>(
         skips_read,
         timeout,
         trace: trace_span,
-        is_for_restore: parts.headers.contains_key(IMPORT),
+        is_for_restore: is_import,
         ..BatchRequest::default()
     };
     match (app.service.batch(&access, request).await, forwarding) {

@@ -22,7 +22,7 @@ impl MemberService {
                 .admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
         let tokens = self.tokens_to_confirm(&request);
-        let imported = self.abort_on_disk_hang(import::import(write, request)).await?;
+        let imported = self.abort_on_disk_hang(import::import(self, write, request)).await?;
         self.abort_on_disk_hang(self.confirm_tokens(tokens)).await?;
         Ok(imported)
     }
@@ -37,7 +37,7 @@ impl MemberService {
                 .disk_space
                 .admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
-        self.abort_on_disk_hang(super::recovery::recover(write, request)).await
+        self.abort_on_disk_hang(super::recovery::recover(self, write, request)).await
     }
 
     pub async fn compare(

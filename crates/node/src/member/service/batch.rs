@@ -123,14 +123,14 @@ fn admit_put(
     service.check_space_for_put(&request)?;
     let key = request.key.clone();
     let context = request.context.take();
-    let conditions = std::mem::take(&mut request.options.conditions);
-    let write = PlainWrite::new(member, &key, to_put_op(request), context.as_deref(), conditions)?;
+    let options = std::mem::take(&mut request.options);
+    let write = PlainWrite::new(member, &key, to_put_op(request), context.as_deref(), &options)?;
     Ok(KeyWrite::Plain(key, write))
 }
 
 fn admit_delete(member: &ActiveMember, request: DeleteRequest) -> Result<KeyWrite, ServiceError> {
     let DeleteRequest { key, context, options } = request;
-    let write = PlainWrite::new(member, &key, WriteOp::Delete, context.as_deref(), options.conditions)?;
+    let write = PlainWrite::new(member, &key, WriteOp::Delete, context.as_deref(), &options)?;
     Ok(KeyWrite::Plain(key, write))
 }
 

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
-use api::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
+use api::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused, Skipped};
 use model::{Entry, ExportEntry, Key, Kind, Sibling};
 use requests::coordinator::WriteLimitError;
 use requests::import::{ImportOptions, ImportStatus, ImportedEntry, import_entry};
+use requests::locks::LockVerdict;
 use requests::operations::{EntryEditor, OperationError};
-use service::{ImportRequest, ServiceError};
+use service::{Author, ImportRequest, ServiceError};
 use storage::{Seq, StoreError};
 
+use super::MemberService;
 use super::admission::MultiKeyWrite;
 use super::edit::{reserve_clock, with_coordinator};
 use crate::replica::export::CHUNK_BYTES;
@@ -20,7 +22,11 @@ const IMPORT_CHUNK_ROWS: usize = 512;
 
 /// Imports exported entries as a bulk load, not atomically. Returns once the writes meet the node's durability
 /// setting.
-pub(super) async fn import(write: MultiKeyWrite, request: ImportRequest) -> Result<Imported, ServiceError> {
+pub(super) async fn import(
+    service: &MemberService,
+    write: MultiKeyWrite,
+    request: ImportRequest,
+) -> Result<Imported, ServiceError> {
     let is_same_cluster = request.header.cluster == write.serving.member.replica.cluster;
     let mut importer = Importer {
         write,
@@ -32,6 +38,7 @@ pub(super) async fn import(write: MultiKeyWrite, request: ImportRequest) -> Resu
         },
         report: Imported::default(),
         last_seq: Seq(0),
+        conditional: Vec::new(),
     };
     let mut entries = request.entries.into_iter().peekable();
     while entries.peek().is_some() {
@@ -39,6 +46,7 @@ pub(super) async fn import(write: MultiKeyWrite, request: ImportRequest) -> Resu
         if let Err(error) = importer.import_chunk(chunk).await {
             return Err(importer.partial_import_error(error));
         }
+        importer.create_conditionally(service, &request.author).await;
         // An import can have thousands of entries, and must not starve other tasks.
         tokio::task::yield_now().await;
     }
@@ -56,6 +64,7 @@ struct EntryOutcome {
     /// The status of each exported sibling.
     statuses: Vec<ImportStatus>,
     is_changed: bool,
+    verdict: LockVerdict,
 }
 
 struct Importer {
@@ -64,6 +73,8 @@ struct Importer {
     report: Imported,
     /// The sequence number of the import's latest store write.
     last_seq: Seq,
+    /// The values of the current chunk that need a condition, each with its status.
+    conditional: Vec<((Key, Sibling), Vec<ImportStatus>)>,
 }
 
 impl Importer {
@@ -107,13 +118,7 @@ impl Importer {
             let (mut retries, mut reservation) = (Vec::new(), None);
             for ((key, exported), outcome) in chunk.into_iter().zip(outcomes) {
                 match outcome {
-                    Some(Ok(EntryOutcome { statuses, is_changed })) => {
-                        statuses.iter().for_each(|status| self.count_sibling(*status));
-                        self.record_dry_run_change(&key, &statuses);
-                        if is_changed {
-                            self.write.record_loaded_key(key);
-                        }
-                    }
+                    Some(Ok(outcome)) => self.record(key, outcome),
                     Some(Err(OperationError::NeedsReservation(required))) => {
                         reservation = Some(required);
                         retries.push((key, exported));
@@ -131,6 +136,56 @@ impl Importer {
         Ok(())
     }
 
+    fn record(&mut self, key: Key, EntryOutcome { statuses, is_changed, verdict }: EntryOutcome) {
+        match verdict {
+            LockVerdict::Skip => self.skip_lock(&key, &statuses),
+            LockVerdict::Unchanged => self.report.there += statuses.len() as u64,
+            LockVerdict::CreateIfAbsent(value) if !self.options.dry_run => {
+                self.conditional.push(((key, value), statuses));
+            }
+            LockVerdict::CreateIfAbsent(_) | LockVerdict::Write => {
+                statuses.iter().for_each(|status| self.count_sibling(*status));
+                self.record_dry_run_change(&key, &statuses);
+                self.record_foreign_skip(&key, &statuses);
+                if is_changed {
+                    self.write.record_loaded_key(key);
+                }
+            }
+        }
+    }
+
+    async fn create_conditionally(&mut self, service: &MemberService, author: &Author) {
+        let conditional = std::mem::take(&mut self.conditional);
+        let values = conditional.iter().map(|(value, _)| value.clone()).collect();
+        let results = service.create_if_absent(values, author).await;
+        for (((key, _), statuses), result) in conditional.into_iter().zip(results) {
+            match result {
+                Ok(true) => statuses.into_iter().for_each(|status| self.count_sibling(status)),
+                Ok(false) => self.skip_lock(&key, &statuses),
+                Err(error) => self
+                    .reject(&key, format!("the value may be a lock, so it needs a condition, but {error}")),
+            }
+        }
+    }
+
+    fn skip_lock(&mut self, key: &Key, statuses: &[ImportStatus]) {
+        self.report.locked += statuses.len() as u64;
+        self.report.skipped.push(Skipped::new(key, Skipped::LOCKED));
+    }
+
+    /// Names a key that a migration leaves out. In the export's own cluster, such keys are expected.
+    fn record_foreign_skip(&mut self, key: &Key, statuses: &[ImportStatus]) {
+        let is_skipped = |status| statuses.contains(&status) && !self.options.should_import(status);
+        if self.options.is_same_cluster {
+            return;
+        }
+        if is_skipped(ImportStatus::Superseded) {
+            self.report.skipped.push(Skipped::new(key, Skipped::NEWER));
+        } else if is_skipped(ImportStatus::Deleted) {
+            self.report.skipped.push(Skipped::new(key, Skipped::DELETED));
+        }
+    }
+
     /// Loads a chunk, and returns each entry's outcome and the sequence number that covers them. The load skips all
     /// entries after the first that needs a clock reservation, so that writes to the same key keep their order.
     fn load(&self, chunk: &[(Key, Entry)]) -> (Vec<Option<EntryResult>>, Result<Seq, StoreError>) {
@@ -139,19 +194,27 @@ impl Importer {
         let mut needs_reservation = false;
         let recorder = &self.write.serving.recorder;
         let result = store.load_with(chunk, |index, stored_entry, exported| {
-            let Some(outcome) = outcomes.get_mut(index).filter(|_| !needs_reservation) else {
+            let (Some(outcome), Some((key, _)), false) =
+                (outcomes.get_mut(index), chunk.get(index), needs_reservation)
+            else {
                 return stored_entry;
             };
             let import = |editor: &EntryEditor<'_>| {
                 let imported = import_entry(&stored_entry, exported, self.options, editor)?;
-                self.check_dry_run(exported, &imported.statuses, editor.limits.value_bytes_max)
-                    .map(|()| imported)
+                self.check_dry_run(exported, &imported.statuses, editor.limits.value_bytes_max)?;
+                let verdict = match imported.statuses.iter().any(|status| self.options.should_import(*status))
+                {
+                    true => editor.judge_locks(key, &stored_entry, exported),
+                    false => LockVerdict::Write,
+                };
+                Ok((imported, verdict))
             };
             match with_coordinator(&self.write.serving, |coordinator| coordinator.with_editor(import)) {
-                Ok(ImportedEntry { statuses, entry: new_entry }) => {
-                    *outcome = Some(Ok(EntryOutcome { statuses, is_changed: new_entry.is_some() }));
+                Ok((ImportedEntry { statuses, entry }, verdict)) => {
+                    let new_entry = if verdict == LockVerdict::Write { entry } else { None };
+                    *outcome = Some(Ok(EntryOutcome { statuses, is_changed: new_entry.is_some(), verdict }));
                     // The record is queued at once, because a chunk of small entries can replace very large ones.
-                    if let Some(((key, _), new_entry)) = chunk.get(index).zip(new_entry.as_ref()) {
+                    if let Some(new_entry) = &new_entry {
                         recorder.record(key, recorder.observe(key, &stored_entry), new_entry);
                     }
                     new_entry.unwrap_or(stored_entry)

@@ -22,6 +22,7 @@ mod quorum_writes;
 mod quotas;
 mod range_delete;
 mod recovery;
+mod recreate;
 mod repairs;
 mod reports;
 mod responses;

@@ -2,19 +2,21 @@
 
 use std::sync::Arc;
 
-use api::{Recovered, RecoveredKey};
+use api::{Recovered, RecoveredKey, RecoveryOutcome};
 use model::{Entry, ExportEntry, Key, Sibling, WriterId};
+use requests::locks::LockVerdict;
 use requests::operations::{EntryEditor, OperationError};
 use requests::recovery::{RecoveryOptions, recover_entry};
 use service::{RecoveryRequest, ServiceError};
 use storage::{UpdateError, UpdateOutcome};
 
-use super::ServingMember;
 use super::admission::MultiKeyWrite;
 use super::edit::{reserve_clock, with_coordinator};
+use super::{MemberService, ServingMember};
 
 /// Recovers each key atomically. Returns once the writes meet the node's durability setting.
 pub(super) async fn recover(
+    service: &MemberService,
     mut write: MultiKeyWrite,
     request: RecoveryRequest,
 ) -> Result<Recovered, ServiceError> {
@@ -31,11 +33,17 @@ pub(super) async fn recover(
         member_writers: &member_writers,
         undelete: request.undelete,
     };
-    let mut keys = Vec::new();
+    let (mut keys, mut conditional_indexes, mut conditional_values) = (Vec::new(), Vec::new(), Vec::new());
     for ExportEntry { key, entry, .. } in &request.entries {
         let mut report = RecoveredKey { key: key.to_percent(), ..RecoveredKey::default() };
         match recover_key(&write.serving, (key, entry), options, request.dry_run, &mut report).await? {
-            Ok(updated) if updated.changed => write.record(key.clone(), updated),
+            Ok((updated, _)) if updated.changed => write.record(key.clone(), updated),
+            Ok((_, LockVerdict::Skip)) => report_lock(&mut report),
+            Ok((_, LockVerdict::Unchanged)) => report_no_change(&mut report, RecoveryOutcome::There),
+            Ok((_, LockVerdict::CreateIfAbsent(value))) if !request.dry_run => {
+                conditional_indexes.push(keys.len());
+                conditional_values.push((key.clone(), value));
+            }
             Ok(_) => {}
             Err(reason) => report.refused = Some(reason),
         }
@@ -44,7 +52,30 @@ pub(super) async fn recover(
         tokio::task::yield_now().await;
     }
     write.wait_durable().await?;
+    let results = service.create_if_absent(conditional_values, &request.author).await;
+    for (index, result) in conditional_indexes.into_iter().zip(results) {
+        match (keys.get_mut(index), result) {
+            (Some(report), Ok(false)) => report_lock(report),
+            (Some(report), Err(error)) => report.refused = Some(error.to_string()),
+            _ => {}
+        }
+    }
     Ok(Recovered { keys })
+}
+
+fn report_lock(report: &mut RecoveredKey) {
+    report_no_change(report, RecoveryOutcome::Superseded);
+    report.locked = true;
+}
+
+/// Gives `outcome` to the writes that were to be applied.
+fn report_no_change(report: &mut RecoveredKey, outcome: RecoveryOutcome) {
+    for planned in report.values.iter_mut().chain(&mut report.ttl) {
+        if *planned == RecoveryOutcome::Brought {
+            *planned = outcome;
+        }
+    }
+    report.removed = 0;
 }
 
 /// The inner error is the reason why this key is refused.
@@ -54,7 +85,7 @@ async fn recover_key(
     options: RecoveryOptions<'_>,
     is_dry_run: bool,
     report: &mut RecoveredKey,
-) -> Result<Result<UpdateOutcome, String>, ServiceError> {
+) -> Result<Result<(UpdateOutcome, LockVerdict), String>, ServiceError> {
     // Content types are returned in a header, so they must pass the same check as in a PUT.
     let content_types = saved.siblings().iter().filter_map(Sibling::content_type);
     if !content_types.flat_map(str::bytes).all(|byte| matches!(byte, b' '..=b'~')) {
@@ -63,22 +94,32 @@ async fn recover_key(
     let member = &serving_member.member;
     loop {
         member.wait_for_write_capacity().await;
-        let mut replaced = None;
+        let (mut replaced, mut verdict) = (None, LockVerdict::Write);
         let update = |stored: Entry| {
             replaced = serving_member.recorder.observe(key, &stored);
             let recover = |editor: &EntryEditor<'_>| {
                 report.siblings = editor.visibility().count(&stored) as u64;
-                recover_entry(&stored, saved, options, editor)
+                let recovered = recover_entry(&stored, saved, options, editor)?;
+                if recovered.entry.is_some() {
+                    verdict = editor.judge_locks(key, &stored, saved);
+                }
+                // A recovery also applies deletes, which bring nothing back.
+                if matches!(verdict, LockVerdict::CreateIfAbsent(_))
+                    && !recovered.outcomes.contains(&RecoveryOutcome::Brought)
+                {
+                    verdict = LockVerdict::Unchanged;
+                }
+                Ok::<_, OperationError>(recovered)
             };
             let recovered = with_coordinator(serving_member, |coordinator| coordinator.with_editor(recover))?;
             (report.values, report.ttl) = (recovered.outcomes, recovered.ttl_outcome);
             report.removed = recovered.removed_count as u64;
-            Ok(recovered.entry.filter(|_| !is_dry_run))
+            Ok(recovered.entry.filter(|_| !is_dry_run && verdict == LockVerdict::Write))
         };
         match member.replica.blocking_limiter.run_write(|| member.replica.store.update(key, update)).await {
             Ok(updated) => {
                 serving_member.recorder.record(key, replaced, &updated.entry);
-                return Ok(Ok(updated));
+                return Ok(Ok((updated, verdict)));
             }
             Err(UpdateError::Rejected(OperationError::NeedsReservation(required))) => {
                 reserve_clock(member, required).await?

@@ -9,7 +9,7 @@ use gossip::core::{Event, TimeSource};
 use history::removals::Target;
 use model::{ClientContext, Entry, Hlc, Key, Preconditions};
 use requests::operations::EntryEditor;
-use requests::{PlainWriteEffect, WriteOp};
+use requests::{PlainWriteEffect, WriteOp, WriteRejection};
 use service::{PutRequest, ReadOptions, ServiceError, Shortfall, WriteOptions};
 use storage::StoreError;
 
@@ -42,8 +42,7 @@ impl MemberService {
         let _memory = if keeps_values { self.reserve_for_replication(key, options).await? } else { None };
         self.abort_on_disk_hang(async {
             let write = self.read_and_admit(options, keys_to_read).await?;
-            let plain =
-                PlainWrite::new(&write.serving.member, key, op, context_token, options.conditions.clone())?;
+            let plain = PlainWrite::new(&write.serving.member, key, op, context_token, options)?;
             if plain.client_context.as_ref().is_some_and(|context| !context.received_dots().is_empty()) {
                 Box::pin(self.catch_up(key, context_token)).await;
             }
@@ -90,6 +89,9 @@ pub(super) struct PlainWrite {
     pub op: WriteOp,
     client_context: Option<ClientContext>,
     conditions: Preconditions,
+    /// Whether the result may be a lock.
+    is_decision: bool,
+    spares_lock: bool,
 }
 
 impl PlainWrite {
@@ -99,17 +101,36 @@ impl PlainWrite {
         key: &Key,
         op: WriteOp,
         context_token: Option<&str>,
-        conditions: Preconditions,
+        options: &WriteOptions,
     ) -> Result<Self, ServiceError> {
         let client_context =
             context_token.map(|text| member.replica.decode_context_token(key, text)).transpose()?;
-        Ok(Self { op, client_context, conditions })
+        Ok(Self {
+            op,
+            client_context,
+            conditions: options.conditions.clone(),
+            is_decision: !options.conditions.is_empty() && !options.checks_locally,
+            spares_lock: options.conditions.is_empty() && options.spares_lock,
+        })
     }
 
     pub fn apply(&self, stored: Entry, editor: &EntryEditor<'_>) -> Edit<PlainWriteEffect> {
+        if self.spares_lock && editor.holds_lock(&stored) {
+            return Err(WriteRejection::ConditionFailed(stored));
+        }
         let editor =
             EntryEditor { spared_dots: &editor.unmatched_dots(&self.conditions, &stored), ..*editor };
-        editor.apply_plain(editor.require(&self.conditions, stored)?, &self.op, self.client_context.as_ref())
+        let (mut entry, effect) = editor.apply_plain(
+            editor.require(&self.conditions, stored)?,
+            &self.op,
+            self.client_context.as_ref(),
+        )?;
+        if self.is_decision
+            && let Some(entry) = &mut entry
+        {
+            editor.mark_decision(entry);
+        }
+        Ok((entry, effect))
     }
 
     /// Records a delete that the store has accepted, even if the key was absent.

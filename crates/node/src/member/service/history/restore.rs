@@ -194,6 +194,7 @@ async fn restore_step(
     step::execute(service, &keys, predictions, options, is_dry_run, |reversal, outcome| {
         let (key, mut result) = (reversal.key.to_percent(), Restored::default());
         match outcome {
+            Ok(effect) if effect.is_locked => (result.locked, result.locked_keys) = (1, vec![key]),
             Ok(effect) if !effect.writes => result.unchanged = 1,
             Ok(_) if member.replica.visibility().count(&reversal.target) == 0 => {
                 (result.deleted, result.deleted_keys) = (1, vec![key])

@@ -7,9 +7,10 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use gossip::liveness::LivenessState;
 use gossip::quorum::entry_digest;
 use history::record::Cause;
-use model::{Entry, HowMany, Key};
+use model::{Entry, Hlc, HowMany, Key};
 use requests::WriteRejection;
 use requests::coordinator::Visibility;
+use requests::locks::{LockVerdict, judge};
 use requests::operations::OperationError;
 use requests::undo::{Effect, Plan};
 use service::{Author, ServiceError, WriteOptions};
@@ -59,6 +60,27 @@ pub(super) trait Reversal: Sync {
     }
 }
 
+/// Returns the effect that remains of `plan` once locks are spared. The step has read the key from all members, so a lock that
+/// seems expired is.
+fn spare_locks(
+    reversal: &impl Reversal,
+    plan: &Plan,
+    stored: &Entry,
+    visibility: Visibility,
+) -> (Effect, LockVerdict) {
+    if !plan.effect().writes {
+        return (plan.effect(), LockVerdict::Write);
+    }
+    let now = Hlc::end_of_millisecond(visibility.now_ms);
+    let verdict = judge(reversal.key(), stored, reversal.earlier_entry(), visibility, now);
+    let effect = match verdict {
+        LockVerdict::Write | LockVerdict::CreateIfAbsent(_) => plan.effect(),
+        LockVerdict::Unchanged => Effect::default(),
+        LockVerdict::Skip => Effect::LOCKED,
+    };
+    (effect, verdict)
+}
+
 #[derive(Clone, Copy)]
 pub(super) struct Prediction {
     pub effect: Effect,
@@ -70,7 +92,7 @@ pub(super) struct Prediction {
 impl Prediction {
     fn new(reversal: &impl Reversal, stored: Option<Entry>, member: &ActiveMember) -> Self {
         let (stored, visibility) = (stored.unwrap_or_default(), member.replica.visibility());
-        let effect = reversal.plan(&stored, visibility).effect();
+        let (effect, _) = spare_locks(reversal, &reversal.plan(&stored, visibility), &stored, visibility);
         Self {
             effect,
             is_uncertain: effect.writes && reversal.is_uncertain(&stored, visibility, effect),
@@ -127,15 +149,23 @@ pub(super) async fn execute<R: Reversal>(
     predictions: Vec<Prediction>,
     options: &WriteOptions,
     is_dry_run: bool,
-    mut report: impl FnMut(&R, Result<Effect, OperationError>),
+    mut report: impl FnMut(&R, Result<Effect, String>),
 ) -> Result<Option<usize>, ServiceError> {
     let (mut write, mut digest_bytes) = (service.admit_change(options, Cause::Undo)?.for_many_keys(), 0);
+    let (mut conditional, mut conditional_values) = (Vec::new(), Vec::new());
     for (reversal, Prediction { effect, .. }) in reversals.iter().zip(predictions) {
         let outcome = match effect.writes && !is_dry_run {
             true => apply(service, &mut write, reversal).await?,
-            false => Ok(effect),
+            false => Ok((effect, LockVerdict::Write)),
         };
-        report(reversal, outcome);
+        match outcome {
+            Ok((effect, LockVerdict::CreateIfAbsent(value))) => {
+                conditional.push((reversal, effect));
+                conditional_values.push((reversal.key().clone(), value));
+            }
+            Ok((effect, _)) => report(reversal, Ok(effect)),
+            Err(error) => report(reversal, Err(error.to_string())),
+        }
         digest_bytes += reversal.key().as_bytes().len() + size_of::<u128>();
         tokio::task::coop::consume_budget().await;
     }
@@ -143,6 +173,13 @@ pub(super) async fn execute<R: Reversal>(
     let sent_bytes = write.needs_replicas().then(|| digest_bytes + write.held_bytes());
     // The wait lets the client read the result at any member. If it fails, repair delivers the keys.
     write.replicate(&service.replication_permits).await;
+    let results = service.create_if_absent(conditional_values, &options.author).await;
+    for ((reversal, effect), result) in conditional.into_iter().zip(results) {
+        match result {
+            Ok(was_absent) => report(reversal, Ok(if was_absent { effect } else { Effect::LOCKED })),
+            Err(error) => report(reversal, Err(error.to_string())),
+        }
+    }
     Ok(sent_bytes)
 }
 
@@ -151,15 +188,18 @@ async fn apply(
     service: &MemberService,
     write: &mut MultiKeyWrite,
     reversal: &impl Reversal,
-) -> Result<Result<Effect, OperationError>, ServiceError> {
+) -> Result<Result<(Effect, LockVerdict), OperationError>, ServiceError> {
     let key = reversal.key();
     let bytes = key.as_bytes().len() + reversal.earlier_entry().estimated_size();
     service.node_state.supervisor.disk_space.admit_write(bytes)?;
     let applied = edit_key(&write.serving, key, |stored, editor| {
         let plan = reversal.plan(&stored, editor.visibility());
-        let effect = plan.effect();
+        let (effect, verdict) = spare_locks(reversal, &plan, &stored, editor.visibility());
+        if verdict != LockVerdict::Write {
+            return Ok((None, Ok((effect, verdict))));
+        }
         match plan.apply(stored, editor) {
-            Ok(entry) => Ok((entry, Ok(effect))),
+            Ok(entry) => Ok((entry, Ok((effect, verdict)))),
             Err(OperationError::NeedsReservation(required)) => {
                 Err(WriteRejection::NeedsReservation(required))
             }

@@ -321,7 +321,8 @@ async fn undo_step(
     let sent_bytes = step::execute(service, &keys, predictions, options, is_dry_run, |reversal, outcome| {
         let (key, mut undone) = (reversal.key().to_percent(), Undone::default());
         match outcome {
-            Ok(Effect { writes, skips }) => {
+            Ok(Effect { is_locked: true, .. }) => (undone.locked, undone.locked_keys) = (1, vec![key]),
+            Ok(Effect { writes, skips, .. }) => {
                 (undone.restored, undone.newer, undone.unchanged) =
                     (writes.into(), skips.into(), (!writes && !skips).into());
                 undone.restored_keys.extend(writes.then(|| key.clone()));
@@ -330,7 +331,7 @@ async fn undo_step(
             Err(error) => undone.problems.push(format!("cannot restore {key}: {error}")),
         }
         // A skipped write can be undone once the later ones are.
-        let is_postponed = undone.newer > undone.restored && !later.is_of_range_delete();
+        let is_postponed = undone.newer + undone.locked > undone.restored && !later.is_of_range_delete();
         failed_parts.extend((is_postponed || !undone.problems.is_empty()).then_some(reversal.part_us));
         total.add(undone);
     })
