@@ -96,7 +96,8 @@ fn fails_over_from_hung_endpoint_without_duplicating_writes() {
     assert_eq!(run_with_failover(&["get", "k"]).expect_code(0).stdout_text(), "new");
     run_with_failover(&["status"]).expect_code(0);
     run_with_failover(&["members"]).expect_code(0);
-    run_with_failover(&["export", cluster.temp_dir().join("export").to_str().unwrap()]).expect_code(0);
+    // One of two members cannot know what the other has accepted.
+    run_with_failover(&["export", cluster.temp_dir().join("export").to_str().unwrap()]).expect_code(3);
     first.resume();
     cluster.wait_everywhere("k", Some("new"));
     cluster.wait_equal_roots();

@@ -483,6 +483,41 @@ fn export_with_keep_deletes_only_its_oldest_files_and_only_after_success() {
 }
 
 #[test]
+fn export_that_lacks_writes_exits_with_3_and_displaces_no_complete_one() {
+    let mut cluster =
+        Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills", "--followers-max=1"]].concat());
+    let follower = cluster.add_follower("f1", &[0], &[]);
+    cluster.nodes[follower].start_and_wait();
+    let dir = tempfile::tempdir().unwrap();
+    let export = |index, code| {
+        let summary =
+            run_cli_json(cluster.api(index), code, &["export", dir.path().to_str().unwrap(), "--keep=2"]);
+        (summary["keys"].as_u64().unwrap(), Path::new(summary["file"].as_str().unwrap()).to_owned())
+    };
+    cluster.api(1).put("old", "v");
+    let (keys, first) = export(follower, 0);
+    assert_eq!(keys, 1);
+
+    // The member has not noticed the cut yet.
+    cluster.api(0).isolate("5m");
+    cluster.api(1).put("new?w=quorum", "v");
+    let (keys, incomplete) = export(0, 3);
+    assert!(keys == 1 && incomplete.to_str().unwrap().ends_with(".incomplete.mangrove"));
+    let files = cluster.temp_dir().join("files");
+    run_cli(cluster.api(0), &["export", "--dir", files.to_str().unwrap()]).expect_code(3);
+    assert!(
+        files.join("old").exists()
+            && !run_cli(cluster.api(0), &["export", "-"]).expect_code(3).stdout.is_empty()
+    );
+
+    assert_eq!(export(1, 0).0, 2);
+    assert!(first.exists() && incomplete.exists());
+    export(1, 0);
+    export(1, 0);
+    assert!(!first.exists() && !incomplete.exists());
+}
+
+#[test]
 fn exports_in_quick_succession_are_all_kept() {
     let (cluster, dir) = (Cluster::start(1, &[]), tempfile::tempdir().unwrap());
     for _ in 0..3 {

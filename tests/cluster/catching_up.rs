@@ -114,7 +114,7 @@ fn waiting_member_is_not_ready_but_answers_direct_requests() {
     assert!(redis.call("GET direct").contains("answered"));
     assert!(redis.call("PING").contains("LOADING"));
     let export = cluster.temp_dir().join("export").display().to_string();
-    run_cli(stale, &["export", &export]).expect_code(0);
+    run_cli(stale, &["export", &export]).expect_code(3);
     run_cli(stale, &["import", &export]).expect_code(0);
     let follower = cluster.add_follower("f1", &[2], &[]);
     cluster.nodes[follower].start_and_wait();

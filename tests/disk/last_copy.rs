@@ -151,7 +151,7 @@ fn loss_reaches_neither_followers_nor_backups_until_it_is_accepted() {
         cluster.nodes[2].kill9();
 
         let rescued = cluster.temp_dir().join("rescued");
-        run_cli(follower, &["export", rescued.to_str().unwrap()]).expect_code(0);
+        run_cli(follower, &["export", rescued.to_str().unwrap()]).expect_code(3);
         assert!(read_export(&rescued) == values);
         run_cli(member, &["import", rescued.to_str().unwrap(), "--restore", "--delete-added", "--yes"])
             .expect_code(0);
@@ -237,7 +237,7 @@ fn follower_exports_although_it_is_too_stale_for_reads() {
     wait_readiness(cluster.api(1), "staleness_max");
     let export = cluster.temp_dir().join("export");
     let summary =
-        parse_json(&run_cli(cluster.api(1), &["export", export.to_str().unwrap(), "--json"]).expect_code(0));
+        parse_json(&run_cli(cluster.api(1), &["export", export.to_str().unwrap(), "--json"]).expect_code(3));
     assert!(summary["warning"].is_string() && summary["complete_until"].is_string(), "{summary}");
     assert!(read_export(&export) == values);
 }
@@ -250,16 +250,12 @@ fn export_prefers_the_majority_and_otherwise_warns() {
     cluster.api(0).isolate("5m");
     let written_at = jiff::Timestamp::now();
     cluster.api(1).put("key?w=quorum", "v");
-    let export = |endpoints: String| {
+    let export = |endpoints: String, code| {
         let mut command = mangrove();
         command.args(["export", "--json", "--endpoint", &endpoints]).arg(cluster.temp_dir().join("export"));
-        parse_json(&run(&mut command, WAIT_TIMEOUT).expect_code(0))
+        parse_json(&run(&mut command, WAIT_TIMEOUT).expect_code(code))
     };
-    let cut_off = wait_until("the export warns", WAIT_TIMEOUT, || {
-        Some(export(cluster.nodes[0].url()))
-            .filter(|summary| summary["warning"].is_string())
-            .ok_or(String::new())
-    });
+    let cut_off = export(cluster.nodes[0].url(), 3);
     assert!(cut_off["complete_until"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap() <= written_at);
-    assert_eq!(export(format!("{},{}", cluster.nodes[0].url(), cluster.nodes[1].url()))["keys"], 1);
+    assert_eq!(export(format!("{},{}", cluster.nodes[0].url(), cluster.nodes[1].url()), 0)["keys"], 1);
 }

@@ -27,14 +27,17 @@ use command::output_file::{OutputFile, is_readable_only_once, is_stdout, start_r
 use command::progress::StatusLine;
 use command::signals::StopSignals;
 use futures_util::StreamExt;
-use model::{EXPORT_RANGE_COUNT, ExportEntry, ExportItem, ExportReader, ExportTrailer, Hlc, ShownHash};
+use model::{
+    EXPORT_RANGE_COUNT, ExportEntry, ExportItem, ExportReader, ExportTrailer, Hlc, ShownHash, has_lock_format,
+};
 use serde::Serialize;
 
-use self::source::{Doubt, Source};
+use self::source::{ListingSource, Source};
 use crate::arguments::keys;
 use crate::endpoint::{EndpointArgs, RemoteClient};
 use crate::transfer::export_file::ExportFile;
 use crate::transfer::job::ImportJob;
+use crate::transfer::locks::LOCK_REASON;
 use crate::transfer::mode::ImportMode;
 use crate::transfer::skipped::{
     SkipReason, SkippedPath, SkippedPathView, fail_if_skipped, render_skipped_table, unchanged_note,
@@ -42,11 +45,11 @@ use crate::transfer::skipped::{
 
 /// Export keys to a file or a directory, or compare an export file with the cluster
 ///
-/// An export file preserves each key's siblings, expiry and causal history. The command prefers an endpoint that
-/// is up to date, and warns if there is none.
+/// An export file preserves each key's siblings, expiry and causal history. The command waits until an endpoint has
+/// every write that a majority had at its start. If none does, it exports the best copy, and exits with 3.
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// The output file, or - for stdout. An existing file is replaced only once the export is complete
+    /// The output file, or - for stdout. An existing file is replaced only once the export has ended
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
@@ -91,9 +94,6 @@ const OWNER_ONLY_MODE: u32 = 0o600;
 /// The names of the files are keys, which can be secret too.
 const OWNER_ONLY_DIRECTORY_MODE: u32 = 0o700;
 
-/// An export counts as stale if it is complete only up to this long before its start.
-const STALE_AFTER_MS: i64 = 10 * 60_000;
-
 /// The output of `export --json`.
 #[derive(Debug, Serialize)]
 struct ExportSummary {
@@ -130,9 +130,10 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
             "the export and the --json output cannot both go to stdout: specify a file".to_owned(),
         ));
     }
-    let source = source::choose(&arguments.endpoints, &prefix).await?;
-    let has_loss = arguments.keep.is_some() && source.doubt == Some(Doubt::DataLost);
-    let path = if has_loss { path.with_extension("incomplete.mangrove") } else { path };
+    let mut source = source::choose(&arguments.endpoints, &prefix).await?;
+    let export = source.start_export(&prefix).await?;
+    let needs_label = arguments.keep.is_some() && source.doubt.is_some();
+    let path = if needs_label { path.with_extension(retention::INCOMPLETE_EXTENSION) } else { path };
     let mut target =
         OutputFile::open(&path, OWNER_ONLY_MODE).map_err(|error| CliError::Refused(error.to_string()))?;
     // A regular file is written under a temporary name. Handle stop signals in that case, so that an
@@ -149,22 +150,15 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         }
     };
     let mut summary = tokio::select! {
-        summary = stream_export(&source, &prefix, &mut target, arguments.json) => summary?,
+        summary = stream_export(&source, export, &prefix, &mut target, arguments.json) => summary?,
         () = stop_signal => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
     };
     let overwrite = true;
     target.commit(overwrite).map_err(|error| CliError::from_output_error(&error))?;
     summary.file = arguments.keep.map(|_| path.display().to_string());
-    if arguments.keep.is_some()
-        && summary.complete_until.is_none()
-        && states_completeness(&source.view.node.version)
+    if let Some(keep) = arguments.keep
+        && summary.warning.is_none()
     {
-        summary.warning.get_or_insert_with(|| Doubt::Stale.describe(&source.view.node.name));
-    }
-    if let Some(warning) = &summary.warning {
-        let consequence = if arguments.keep.is_some() { ", so no older export was deleted" } else { "" };
-        output::print_stderr(&format!("warning: {warning}{consequence}"));
-    } else if let Some(keep) = arguments.keep {
         retention::delete_old_exports(&arguments.file, &path, keep).map_err(|error| {
             CliError::Failed(format!(
                 "{} is complete, but older exports cannot be deleted: {error}",
@@ -191,18 +185,26 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         summary.file.as_ref().map_or_else(String::new, |file| format!(", to {file}"))
     );
     if arguments.json {
-        output::print_json(&summary)
+        output::print_json(&summary)?;
     } else if to_stdout {
         output::print_stderr(&line);
-        Ok(())
     } else {
-        output::print(format!("{}\n", Screen::stdout().paint(Colour::Green, &line)))
+        let colour = if summary.warning.is_some() { Colour::Yellow } else { Colour::Green };
+        output::print(format!("{}\n", Screen::stdout().paint(colour, &line)))?;
     }
+    fail_if_incomplete(
+        summary.warning,
+        if arguments.keep.is_some() { ", and no older one was deleted" } else { "" },
+    )
 }
 
-/// Returns whether a node of this version states the time up to which its export is complete.
-fn states_completeness(version: &str) -> bool {
-    version.split('.').map(|number| number.parse().unwrap_or(u64::MAX)).ge([0, 8])
+fn fail_if_incomplete(warning: Option<String>, consequence: &str) -> Result<(), CliError> {
+    match warning {
+        Some(warning) => {
+            Err(CliError::Partial(format!("{warning}. The export has only that node's copy{consequence}")))
+        }
+        None => Ok(()),
+    }
 }
 
 fn warn_about_unused_prefix(prefix: &[u8]) {
@@ -214,19 +216,18 @@ fn warn_about_unused_prefix(prefix: &[u8]) {
 /// Copies the export stream from the node to `target`, parsing it on the way to detect a truncated or corrupt
 /// export.
 async fn stream_export(
-    Source { remote, view, doubt }: &Source,
+    source: &Source,
+    client::Export { complete_until, mut chunks, .. }: client::Export,
     prefix: &[u8],
     target: &mut OutputFile,
     json: bool,
 ) -> Result<ExportSummary, CliError> {
     let started = Instant::now();
     // For a prefix export, the key count is not known in advance. A total of 0 means "unknown".
-    let total_keys = if prefix.is_empty() { view.keys } else { 0 };
+    let total_keys = if prefix.is_empty() { source.view.keys } else { 0 };
     let mut progress = StatusLine::new(total_keys, json);
     let mut reader = ExportReader::default();
     let (mut bytes, mut keys, mut tokens, mut cluster) = (0, 0, 0, String::new());
-    let client::Export { complete_until, mut chunks, .. } = remote.client.export(prefix).await?;
-    let mut started_ms = 0;
     let retry_hint = "run the export again, or choose another node with --endpoint";
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|error| {
@@ -242,9 +243,7 @@ async fn stream_export(
             reader.read().map_err(|format_error| incomplete_export_error(&format_error, retry_hint))?
         {
             match item {
-                ExportItem::Header(header) => {
-                    (cluster, started_ms) = (header.cluster.to_string(), header.started_ms)
-                }
+                ExportItem::Header(header) => cluster = header.cluster.to_string(),
                 ExportItem::Entry(exported) => {
                     keys += u64::from(is_user_key(&exported));
                     tokens += u64::from(exported.key.is_access_token());
@@ -258,10 +257,16 @@ async fn stream_export(
     }
     reader.finish().map_err(|format_error| incomplete_export_error(&format_error, retry_hint))?;
     let seconds = started.elapsed().as_secs_f64();
-    let time = complete_until.as_ref().and_then(|time| time.parse::<jiff::Timestamp>().ok());
-    let is_stale = time.is_some_and(|time| time.as_millisecond() + STALE_AFTER_MS < started_ms as i64);
-    let warning = doubt.or(is_stale.then_some(Doubt::Stale)).map(|doubt| doubt.describe(&view.node.name));
-    Ok(ExportSummary { cluster, keys, tokens, bytes, seconds, complete_until, warning, file: None })
+    Ok(ExportSummary {
+        cluster,
+        keys,
+        tokens,
+        bytes,
+        seconds,
+        complete_until,
+        warning: source.warning(),
+        file: None,
+    })
 }
 
 /// Returns whether the entry has a value, and is not part of the cluster's internal data.
@@ -497,6 +502,9 @@ struct DirectoryExportSummary {
     #[serde(rename = "with_siblings")]
     keys_with_siblings: u64,
     skipped: Vec<SkippedPathView>,
+    /// The locks, which get no file.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    locked_keys: Vec<String>,
     /// The number of files that `--delete` has removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     deleted: Option<u64>,
@@ -510,19 +518,14 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
     if directory == Path::new("-") {
         return Err(CliError::Refused("--dir cannot write to stdout (-): specify a directory".to_owned()));
     }
-    let (remote, warning) = if arguments.delete {
-        let Source { remote, view, doubt } = source::choose(&arguments.endpoints, prefix).await?;
-        (remote, doubt.map(|doubt| doubt.describe(&view.node.name)))
-    } else {
-        (arguments.endpoints.connect()?, None)
-    };
+    let source = ListingSource::choose(&arguments.endpoints, prefix).await?;
     create_private_directory(directory).map_err(write_error)?;
     let mut writer = DirectoryWriter { directory, written_inodes: HashSet::new() };
     let (mut summary, mut skipped, mut progress) =
         (DirectoryExportSummary::default(), Vec::new(), StatusLine::new(0, json));
     let listing = Listing { range: KeyRange::prefix(prefix), show: Show::Values, ..Listing::default() };
     let mut lacks_slash = false;
-    let mut rows = pin!(remote.client.list_stream(&listing));
+    let mut rows = pin!(source.client().list_stream(&listing));
     while let Some(row) = rows.next().await {
         let row = row.map_err(|error| {
             let is_write = false;
@@ -530,7 +533,14 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
             CliError::Failed(format!("the export was interrupted after {files} files: {reason}"))
         })?;
         // `Listed` holds one key with its metadata and value.
-        let Row::Item(Listed { key, value: Some(value), siblings, .. }) = row else { continue };
+        let Row::Item(Listed { key, value: Some(value), siblings, content_type, expires, .. }) = row else {
+            continue;
+        };
+        // A file has no TTL, so its import would block the lock for ever.
+        if expires.is_some() && has_lock_format(&value, content_type.as_deref()) {
+            summary.locked_keys.push(key.to_percent());
+            continue;
+        }
         let name = key.as_bytes().get(prefix.len()..).unwrap_or_default();
         lacks_slash |= name.starts_with(b"/") && !prefix.ends_with(b"/");
         match writer.write(name, &value).map_err(write_error)? {
@@ -546,6 +556,7 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
         progress.update(files, || format!("{files} files, {}", format_bytes(bytes)));
     }
     drop(progress);
+    let warning = source.warning().await?;
     if summary.files == 0 && skipped.is_empty() {
         warn_about_unused_prefix(prefix);
     }
@@ -567,9 +578,7 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
             summary.render(directory, Screen::stdout()) + &render_skipped_table(Screen::stdout(), &skipped),
         )?;
     }
-    if let Some(warning) = warning {
-        return Err(CliError::Partial(format!("{warning}, so no file was deleted")));
-    }
+    fail_if_incomplete(warning, if arguments.delete { ", and no file was deleted" } else { "" })?;
     fail_if_skipped(&skipped, "key was", "keys were")
 }
 
@@ -585,6 +594,7 @@ impl DirectoryExportSummary {
         if let Some(count @ 1..) = self.deleted {
             text.push_str(&format!("deleted {} without a key\n", pluralize(count, "file", "files")));
         }
+        text.extend(self.locked_keys.iter().map(|key| format!("skipped: {key}: {LOCK_REASON}\n")));
         if self.keys_with_siblings > 0 {
             let count_and_verb = pluralize(self.keys_with_siblings, "key has", "keys have");
             text.push_str(&format!("{count_and_verb} siblings; only the latest was written\n"));

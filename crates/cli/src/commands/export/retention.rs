@@ -14,6 +14,8 @@ use crate::transfer::export_file::ExportFile;
 
 /// The name of an export, as a time format. It has no colons, because some file systems reject them.
 const NAME_FORMAT: &str = "%Y-%m-%dT%H%M%SZ.mangrove";
+/// The extension of an export that may lack writes.
+pub(super) const INCOMPLETE_EXTENSION: &str = "incomplete.mangrove";
 const NAME_ATTEMPTS_MAX: usize = 10;
 
 /// Returns the path in `directory` of an export that starts now. If the name is taken, waits for the next one.
@@ -40,23 +42,36 @@ pub(super) async fn new_export_path(directory: &Path) -> Result<PathBuf, CliErro
 
 /// Deletes the oldest exports in `directory` until `keep` remain. `newest` is always kept, even if a wrong clock
 /// has given later names to other files. Files with other names are left alone, and so are the exports of other
-/// clusters, because a new cluster may not have their data yet.
+/// clusters, because a new cluster may not have their data yet. Incomplete exports do not count, and go once `keep` complete
+/// ones are newer.
 pub(super) fn delete_old_exports(directory: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<()> {
     // The new name must be durable before the old files go.
     files::sync(directory)?;
     let cluster_of = |path: &Path| ExportFile::open(path).ok().map(|file| file.header.cluster);
-    let (cluster, mut others) = (cluster_of(newest), Vec::new());
+    let (cluster, mut others, mut incomplete) = (cluster_of(newest), Vec::new(), Vec::new());
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let time = entry.file_name().to_str().and_then(|name| DateTime::strptime(NAME_FORMAT, name).ok());
-        if let Some(time) = time
+        if let Some((time, is_complete)) = parse_name(&entry.path())
             && entry.file_type()?.is_file()
             && entry.path() != newest
             && cluster_of(&entry.path()).is_none_or(|other| Some(other) == cluster)
         {
-            others.push((time, entry.path()));
+            let list = if is_complete { &mut others } else { &mut incomplete };
+            list.push((time, entry.path()));
         }
     }
     others.sort();
-    others.iter().rev().skip(keep.get() - 1).try_for_each(|(_, path)| fs::remove_file(path))
+    let Some(surplus) = (others.len() + 1).checked_sub(keep.get()) else { return Ok(()) };
+    let kept = others.split_off(surplus);
+    let oldest_kept =
+        kept.iter().map(|(time, _)| *time).chain(parse_name(newest).map(|(time, _)| time)).min();
+    incomplete.retain(|(time, _)| Some(*time) < oldest_kept);
+    others.iter().chain(&incomplete).try_for_each(|(_, path)| fs::remove_file(path))
+}
+
+/// Returns the time in the name of an export, and whether it is complete.
+fn parse_name(path: &Path) -> Option<(DateTime, bool)> {
+    let name = path.file_name()?.to_str()?;
+    let complete_name = name.replace(INCOMPLETE_EXTENSION, "mangrove");
+    Some((DateTime::strptime(NAME_FORMAT, &complete_name).ok()?, name == complete_name))
 }

@@ -1,11 +1,29 @@
 //! Chooses the node for an export, and says why its data may be incomplete.
 
-use api::{Liveness, WarningType};
-use client::ClusterView;
+use std::time::Duration;
+
+use api::{Liveness, Warning, WarningType};
+use client::{Client, ClusterView, Export};
 use command::error::CliError;
 use command::output::sanitize;
+use futures_util::TryStreamExt;
+use jiff::Timestamp;
+use model::{ExportItem, ExportReader, KEY_BYTES_MAX};
+use tokio::time::{Instant, sleep};
 
 use crate::endpoint::{EndpointArgs, RemoteClient, is_catching_up, is_follower};
+
+/// The longest wait for a node that reports no problem. In the largest clusters, a follower's time is two minutes old.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+const CUT_OFF: &[WarningType] = &[WarningType::Isolated, WarningType::NoUpstream];
+const STALE: &[WarningType] = &[WarningType::RepairStalled, WarningType::ReplicaDiffers, WarningType::Stale];
+
+fn warns(warnings: &[Warning], kinds: &[WarningType]) -> bool {
+    warnings.iter().any(|warning| kinds.iter().any(|kind| kind.name() == warning.kind))
+}
 
 /// A reason to prefer another node. Later variants are worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,12 +36,8 @@ pub(super) enum Doubt {
 
 impl Doubt {
     fn of(view: &ClusterView, is_catching_up: bool) -> Option<Self> {
-        use WarningType::{
-            DataLost, Isolated, NoUpstream, RepairStalled, ReplicaDamaged, ReplicaDiffers, Stale,
-        };
-        let warns = |kinds: &[WarningType]| {
-            view.node.warnings.iter().any(|warning| kinds.iter().any(|kind| kind.name() == warning.kind))
-        };
+        use WarningType::{DataLost, ReplicaDamaged};
+        let warns = |kinds: &[WarningType]| warns(&view.node.warnings, kinds);
         let down = view.members.iter().filter(|member| member.liveness == Liveness::Down).count();
         let is_unready = view.node.ready == Some(false);
         // A member that is catching up, or a follower that is too stale for reads, still exports the copy that it has.
@@ -31,13 +45,13 @@ impl Doubt {
         let doubts = [
             (Self::NotServing, (is_unready && !has_stale_copy) || warns(&[ReplicaDamaged])),
             (Self::DataLost, warns(&[DataLost]) || view.damage.as_ref().is_some_and(|damage| !damage.healed)),
-            (Self::CutOff, warns(&[Isolated, NoUpstream]) || (down > 0 && 2 * down >= view.members.len())),
-            (Self::Stale, is_unready || is_catching_up || warns(&[RepairStalled, ReplicaDiffers, Stale])),
+            (Self::CutOff, warns(CUT_OFF) || (down > 0 && 2 * down >= view.members.len())),
+            (Self::Stale, is_unready || is_catching_up || warns(STALE)),
         ];
         doubts.into_iter().find_map(|(doubt, applies)| applies.then_some(doubt))
     }
 
-    pub fn describe(self, node: &str) -> String {
+    fn describe(self, node: &str) -> String {
         let reason = match self {
             Self::Stale => "may lack recent writes",
             Self::CutOff => "is cut off from the majority, and may lack recent writes",
@@ -52,13 +66,98 @@ pub(super) struct Source {
     pub remote: RemoteClient,
     pub view: ClusterView,
     pub doubt: Option<Doubt>,
+    /// The time up to which an export must be complete, in Unix milliseconds. It is `None` for the only member.
+    since_ms: Option<u64>,
 }
 
-/// Among the endpoints that hold `prefix`, returns the first without a doubt, or else the best one.
+impl Source {
+    /// Waits until the node has every write that a majority has now, or until there is a doubt. A node notices only after some
+    /// seconds that it is cut off or lags, so its warnings alone prove nothing.
+    async fn await_writes(mut self, prefix: &[u8]) -> Result<Self, CliError> {
+        if self.doubt.is_some() || (self.view.members.len() == 1 && !is_follower(&self.view)) {
+            return Ok(self);
+        }
+        let (started_ms, _) = read_times(&self.remote.client, prefix).await?;
+        self.start_repairs().await;
+        let (deadline, mut interval) = (Instant::now() + CATCH_UP_TIMEOUT, POLL_INTERVAL_MIN);
+        while self.doubt.is_none() {
+            sleep(interval).await;
+            interval = (interval * 2).min(POLL_INTERVAL_MAX);
+            let (_, complete_until_ms) = read_times(&self.remote.client, prefix).await?;
+            if complete_until_ms >= Some(started_ms) {
+                self.since_ms = Some(started_ms);
+                break;
+            }
+            self = inspect(self.remote, prefix).await?;
+            if Instant::now() >= deadline {
+                self.doubt.get_or_insert(Doubt::Stale);
+            }
+        }
+        Ok(self)
+    }
+
+    /// Shortens the wait at a member, which would otherwise start these sessions within seconds. Only an admin may do that.
+    async fn start_repairs(&self) {
+        let ClusterView { node, members, .. } = &self.view;
+        let peers =
+            members.iter().filter(|member| member.id != node.id && member.liveness == Liveness::Alive);
+        for peer in peers.take(members.len() / 2) {
+            if self.remote.client.repair(&peer.name).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Starts the export. Behind a load balancer, it may come from another node, for which this waits too.
+    pub async fn start_export(&mut self, prefix: &[u8]) -> Result<Export, CliError> {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        loop {
+            let export = self.remote.client.export(prefix).await?;
+            if complete_until_ms(&export) >= self.since_ms {
+                return Ok(export);
+            }
+            if Instant::now() >= deadline {
+                self.doubt = Some(Doubt::Stale);
+                return Ok(export);
+            }
+            drop(export);
+            sleep(POLL_INTERVAL_MAX).await;
+        }
+    }
+
+    pub fn warning(&self) -> Option<String> {
+        self.doubt.map(|doubt| doubt.describe(&self.view.node.name))
+    }
+}
+
+/// Returns the node's current time and the time up to which it is complete, in Unix milliseconds by its clock. An export states
+/// both, so this requests one that has at most one key.
+async fn read_times(client: &Client, prefix: &[u8]) -> Result<(u64, Option<u64>), CliError> {
+    let mut longest_prefix = prefix.to_vec();
+    longest_prefix.resize(KEY_BYTES_MAX, b'~');
+    let mut export = client.export(&longest_prefix).await?;
+    let mut reader = ExportReader::default();
+    while let Some(chunk) = export.chunks.try_next().await? {
+        reader.feed(&chunk);
+    }
+    let Ok(Some(ExportItem::Header(header))) = reader.read() else {
+        return Err(CliError::Failed("the node's response is not an export".to_owned()));
+    };
+    Ok((header.started_ms, complete_until_ms(&export)))
+}
+
+fn complete_until_ms(export: &Export) -> Option<u64> {
+    export.complete_until.as_ref()?.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()
+}
+
+/// Among the endpoints that hold `prefix`, returns the first that has all earlier writes, or else the best one.
 pub(super) async fn choose(endpoints: &EndpointArgs, prefix: &[u8]) -> Result<Source, CliError> {
     let (mut doubtful, mut errors) = (Vec::new(), Vec::new());
     for remote in endpoints.connect_each()? {
-        match endpoints.with_failover_timeout(inspect(remote, prefix)).await {
+        let check = async {
+            endpoints.with_failover_timeout(inspect(remote, prefix)).await?.await_writes(prefix).await
+        };
+        match check.await {
             Ok(source) if source.doubt.is_none() => return Ok(source),
             Ok(source) => doubtful.push(source),
             Err(error) => errors.push(error),
@@ -72,6 +171,46 @@ pub(super) async fn choose(endpoints: &EndpointArgs, prefix: &[u8]) -> Result<So
     })
 }
 
+/// The node of an export to a directory, which needs only a listing.
+pub(super) enum ListingSource {
+    Inspected(Box<Source>),
+    /// A follower's open prefixes need no token. Without one, only its readiness says whether it is current.
+    Open(Client),
+}
+
+impl ListingSource {
+    pub async fn choose(endpoints: &EndpointArgs, prefix: &[u8]) -> Result<Self, CliError> {
+        let error = match choose(endpoints, prefix).await {
+            Ok(source) => return Ok(Self::Inspected(Box::new(source))),
+            Err(error) => error,
+        };
+        let client = endpoints.connect()?.client;
+        match client.cluster().await {
+            Err(client::Error::Problem(problem)) if problem.status == 401 => Ok(Self::Open(client)),
+            _ => Err(error),
+        }
+    }
+
+    pub fn client(&self) -> &Client {
+        match self {
+            Self::Inspected(source) => &source.remote.client,
+            Self::Open(client) => client,
+        }
+    }
+
+    /// Returns why the listing that has just ended may be incomplete. It can have missed the keys of damaged records.
+    pub async fn warning(&self) -> Result<Option<String>, CliError> {
+        let Self::Inspected(source) = self else {
+            let readiness = self.client().ready().await?;
+            let is_current = readiness.ready && !warns(&readiness.warnings, &[CUT_OFF, STALE].concat());
+            return Ok((!is_current).then(|| Doubt::Stale.describe("the node")));
+        };
+        let view = self.client().cluster().await?;
+        let damage = Doubt::of(&view, is_catching_up(&view)).filter(|doubt| *doubt >= Doubt::DataLost);
+        Ok(source.doubt.max(damage).map(|doubt| doubt.describe(&source.view.node.name)))
+    }
+}
+
 async fn inspect(remote: RemoteClient, prefix: &[u8]) -> Result<Source, CliError> {
     let view = remote.client.cluster().await?;
     if is_follower(&view) {
@@ -81,5 +220,5 @@ async fn inspect(remote: RemoteClient, prefix: &[u8]) -> Result<Source, CliError
     if doubt == Some(Doubt::NotServing) {
         remote.ensure_ready().await?;
     }
-    Ok(Source { remote, view, doubt })
+    Ok(Source { remote, view, doubt, since_ms: None })
 }
