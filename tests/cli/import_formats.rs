@@ -96,6 +96,35 @@ fn preview_and_import_refuse_the_same_records() {
 }
 
 #[test]
+fn migration_names_every_key_that_it_leaves_out() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.api(0).put("taken", "mine");
+    let long_keys = Vec::from_iter((0..1_002).map(|number| format!("{}{number}.", "k".repeat(1_024))));
+    let keys = Vec::from_iter(long_keys.iter().map(String::as_str).chain(["taken"]));
+    let output = run_on(&cluster, consul_export(&keys).to_string(), &["import"]).expect_code(1);
+    let report = parse_json(&output);
+    assert_eq!(report["skipped"], json!([{"key": "taken", "reason": "newer"}]));
+    assert_eq!(report["refused"][999]["key"], long_keys[999]);
+    assert!(long_keys[1_000..].iter().all(|key| output.stderr.contains(key)), "{}", output.stderr);
+}
+
+#[test]
+fn records_need_only_their_keys() {
+    let cluster = Cluster::start(1, &[]);
+    let consul = r#"[{"key": "a", "value": "MQ=="}, {"KEY": "b", "vAlue": "MR==", "flags": null, "note": [1]},
+        {"key": "c"}, {"key": "x", "key": "d", "value": null}]"#;
+    let etcd = r#"{"kvs": [{"key": "ZQ==", "value": null, "lease": "0"}], "more": null}"#;
+    for dump in [consul, etcd, r#"{"kvs": null}"#] {
+        assert_eq!(parse_json(&run_on(&cluster, dump, &["import"]).expect_code(0))["not_kept"], json!({}));
+    }
+    assert_eq!(
+        ["a", "b", "c", "d", "e"].map(|key| cluster.api(0).get_text(key).unwrap()),
+        ["1", "1", "", "", ""]
+    );
+    assert_fails(run_on(&cluster, r#"[{"key": "a"}]"#, &["import", "--restore", "--yes"]), 2, "no values");
+}
+
+#[test]
 fn unusable_files_are_explained_and_write_nothing() {
     let (cluster, dump) = (Cluster::start(1, &[]), consul_export(&["a"; 1_500]).to_string());
     let mut altered = gzip(dump.as_bytes());
@@ -110,7 +139,8 @@ fn unusable_files_are_explained_and_write_nothing() {
         // This frame has the window of `zstd --long=31`.
         (b"\x28\xb5\x2f\xfd\0\xa8\x11\0\0[]", "decompress it first, with zstd -d --long=31"),
         (b"a\n1\n", "-w json"),
-        (br#"[{"key": "a", "value": "text"}]"#, "missing field `flags`"),
+        (br#"[{"name": "a", "value": "text"}]"#, "missing field `key`"),
+        (br#"[{"op": "put", "key": "a", "value": "text"}]"#, "mangrove batch"),
         (br#"{"kvs": [{"key": "YQ=="}, {"key": "a b"}]}"#, "invalid base64 at line 1"),
         (br#"{"op": "get", "key": "a"}"#, "mangrove batch"),
         (b"MGVEXPT2", "newer release"),

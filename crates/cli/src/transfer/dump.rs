@@ -4,15 +4,17 @@
 //! records on in batches. It stays at most one batch ahead.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, BufReader, Read};
 use std::iter::Flatten;
 use std::sync::mpsc::{IntoIter, SyncSender, sync_channel};
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 use serde_json::error::Category;
 
 use super::input::SUPPORTED_FORMATS;
@@ -23,6 +25,10 @@ const RECORD_BYTES_MAX: u64 = 20 << 20;
 const BATCH_BYTES: u64 = 64 << 10;
 /// Serde's messages quote the input, which may be long.
 const MESSAGE_CHARS_MAX: usize = 200;
+const BATCH_HINT: &str = "it has operations for `mangrove batch`";
+/// Like Go's decoder, this one ignores the unused bits of the last character.
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// A property of a key that Mangrove cannot keep. The serialized names are a stable interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -38,8 +44,8 @@ pub(super) enum Loss {
 pub(super) struct Record {
     pub(super) key: Vec<u8>,
     pub(super) value: Vec<u8>,
-    pub(super) losses: Vec<Loss>,
-    /// etcdctl prints an empty value and one that `--keys-only` has omitted in the same way.
+    pub(super) losses: BTreeSet<Loss>,
+    /// Whether the file has no value for the key. That stands for an empty one, but a mere list of keys looks the same.
     pub(super) may_lack_value: bool,
 }
 
@@ -88,57 +94,89 @@ fn describe_error(error: serde_json::Error) -> String {
     }
 }
 
-/// The aliases are the names in Consul's HTTP API.
-#[derive(Deserialize)]
-struct ConsulRecord {
-    #[serde(alias = "Key")]
-    key: String,
-    /// This field is required, so that the plain values of some other JSON array are not mistaken for base64.
-    #[serde(alias = "Flags")]
-    flags: u64,
-    #[serde(alias = "Value", deserialize_with = "decode_base64")]
-    value: Vec<u8>,
-    #[serde(alias = "Session")]
-    session: Option<String>,
-    #[serde(alias = "Namespace")]
-    namespace: Option<String>,
-    #[serde(alias = "Partition")]
-    partition: Option<String>,
+/// A record of Consul or etcd. As for Go's JSON decoder, which both use, the case of a name does not matter, null stands for a
+/// missing field, the last of several equal names counts, and unknown fields are ignored.
+#[derive(Default)]
+struct Fields {
+    key: Option<String>,
+    value: Option<Vec<u8>>,
+    losses: BTreeSet<Loss>,
 }
 
-impl From<ConsulRecord> for Record {
-    fn from(ConsulRecord { key, flags, value, session, namespace, partition }: ConsulRecord) -> Self {
-        let is_set = |name: Option<String>| !matches!(name.as_deref(), None | Some("" | "default"));
-        let losses = [
-            (flags != 0).then_some(Loss::Flags),
-            is_set(session).then_some(Loss::Session),
-            is_set(namespace).then_some(Loss::Namespace),
-            is_set(partition).then_some(Loss::Partition),
-        ];
-        Self {
-            key: key.into_bytes(),
-            value,
-            losses: losses.into_iter().flatten().collect(),
-            may_lack_value: false,
-        }
+impl<'de> Deserialize<'de> for Fields {
+    fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
+        json.deserialize_map(Self::default())
     }
 }
 
-/// etcdctl omits empty values and leases of zero.
-#[derive(Deserialize)]
-struct EtcdRecord {
-    #[serde(deserialize_with = "decode_base64")]
-    key: Vec<u8>,
-    #[serde(default, deserialize_with = "decode_base64")]
-    value: Vec<u8>,
-    lease: Option<serde_json::Value>,
+impl<'de> Visitor<'de> for Fields {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object with a key")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
+        while let Some(name) = fields.next_key::<String>()? {
+            match name.to_ascii_lowercase().as_str() {
+                "key" => self.key = fields.next_value()?,
+                "value" => self.value = fields.next_value::<Option<Base64>>()?.map(|value| value.0),
+                "flags" => self.note(Loss::Flags, &fields.next_value()?),
+                "lease" => self.note(Loss::Lease, &fields.next_value()?),
+                "session" => self.note(Loss::Session, &fields.next_value()?),
+                "namespace" => self.note(Loss::Namespace, &fields.next_value()?),
+                "partition" => self.note(Loss::Partition, &fields.next_value()?),
+                "op" => {
+                    // The value of an operation is text, which may also be valid base64.
+                    if matches!(fields.next_value::<Value>()?.as_str(), Some("get" | "put" | "delete")) {
+                        return Err(A::Error::custom(BATCH_HINT));
+                    }
+                }
+                _ => _ = fields.next_value::<IgnoredAny>()?,
+            }
+        }
+        Ok(self)
+    }
 }
+
+impl Fields {
+    /// Notes a loss unless the field has its default. etcd's HTTP API writes numbers as strings.
+    fn note(&mut self, loss: Loss, field: &Value) {
+        if field.is_null() || *field == 0 || matches!(field.as_str(), Some("" | "0" | "default")) {
+            self.losses.remove(&loss);
+        } else {
+            self.losses.insert(loss);
+        }
+    }
+
+    fn into_consul_record<E: Error>(self) -> Result<Record, E> {
+        Ok(Record {
+            key: self.key.ok_or_else(|| E::missing_field("key"))?.into_bytes(),
+            may_lack_value: self.value.is_none(),
+            value: self.value.unwrap_or_default(),
+            losses: self.losses,
+        })
+    }
+
+    fn into_etcd_record<E: Error>(self) -> Result<Record, E> {
+        let value = self.value.unwrap_or_default();
+        Ok(Record {
+            key: Base64Visitor.visit_str::<E>(&self.key.ok_or_else(|| E::missing_field("key"))?)?,
+            may_lack_value: value.is_empty(),
+            value,
+            losses: self.losses,
+        })
+    }
+}
+
+#[derive(Deserialize)]
+struct Base64(#[serde(deserialize_with = "decode_base64")] Vec<u8>);
 
 fn decode_base64<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<u8>, D::Error> {
-    json.deserialize_any(Base64Visitor)
+    json.deserialize_str(Base64Visitor)
 }
 
-/// Decodes a string or null, without a copy of the string.
+/// Decodes a string, without a copy of the string.
 struct Base64Visitor;
 
 impl Visitor<'_> for Base64Visitor {
@@ -148,14 +186,10 @@ impl Visitor<'_> for Base64Visitor {
         formatter.write_str("a string")
     }
 
-    fn visit_unit<E: Error>(self) -> Result<Vec<u8>, E> {
-        Ok(Vec::new())
-    }
-
     fn visit_str<E: Error>(self, text: &str) -> Result<Vec<u8>, E> {
         // The program `base64` wraps its lines, which Consul accepts.
-        let decode_wrapped = |_| STANDARD.decode(text.replace(['\r', '\n'], ""));
-        STANDARD.decode(text).or_else(decode_wrapped).map_err(|_| E::custom("invalid base64"))
+        let decode_wrapped = |_| BASE64.decode(text.replace(['\r', '\n'], ""));
+        BASE64.decode(text).or_else(decode_wrapped).map_err(|_| E::custom("invalid base64"))
     }
 }
 
@@ -191,8 +225,8 @@ impl<'de> Visitor<'de> for &Parser {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut records: A) -> Result<DumpItem, A::Error> {
-        while let Some(record) = records.next_element::<ConsulRecord>()? {
-            self.emit(record.into())?;
+        while let Some(record) = records.next_element::<Fields>()? {
+            self.emit::<A::Error>(record.into_consul_record::<A::Error>()?)?;
         }
         Ok(DumpItem::End { is_partial: false })
     }
@@ -200,13 +234,12 @@ impl<'de> Visitor<'de> for &Parser {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<DumpItem, A::Error> {
         let (mut is_from_etcd, mut is_partial) = (false, false);
         while let Some(name) = fields.next_key::<String>()? {
+            let name = name.to_ascii_lowercase();
             is_from_etcd |= name == "header" || name == "kvs";
             match name.as_str() {
                 "kvs" => fields.next_value_seed(EtcdRecords(self))?,
-                "more" => is_partial = fields.next_value()?,
-                "op" | "operations" => {
-                    return Err(A::Error::custom("it has operations for `mangrove batch`"));
-                }
+                "more" => is_partial = fields.next_value::<Option<bool>>()?.unwrap_or(false),
+                "op" | "operations" => return Err(A::Error::custom(BATCH_HINT)),
                 _ => _ = fields.next_value::<IgnoredAny>()?,
             }
         }
@@ -220,7 +253,7 @@ impl<'de> DeserializeSeed<'de> for EtcdRecords<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
-        json.deserialize_seq(self)
+        json.deserialize_any(self)
     }
 }
 
@@ -231,10 +264,13 @@ impl<'de> Visitor<'de> for EtcdRecords<'_> {
         formatter.write_str("an array")
     }
 
+    fn visit_unit<E: Error>(self) -> Result<(), E> {
+        Ok(())
+    }
+
     fn visit_seq<A: SeqAccess<'de>>(self, mut records: A) -> Result<(), A::Error> {
-        while let Some(EtcdRecord { key, value, lease }) = records.next_element()? {
-            let losses = Vec::from_iter(lease.filter(|id| *id != 0).map(|_| Loss::Lease));
-            self.0.emit(Record { key, may_lack_value: value.is_empty(), value, losses })?;
+        while let Some(record) = records.next_element::<Fields>()? {
+            self.0.emit::<A::Error>(record.into_etcd_record::<A::Error>()?)?;
         }
         Ok(())
     }
