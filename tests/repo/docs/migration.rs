@@ -42,6 +42,16 @@ RPUSH jobs a
 SELECT 1
 SADD tags $(seq -s ' ' 1024)
 SADD visitors $(seq -s ' ' 1025)
+SELECT 2
+SET $(printf %01016d 0) fits
+SET $(printf %01017d 0) long
+SADD urls short $(printf %01025d 0)
+HSET pages short 1 $(printf %01025d 0) 2
+HSET widest $(printf %01024d 0) 1
+SETRANGE largest 1048575 x
+SETRANGE large 1048576 x
+SELECT 16
+SET distant v
 END
 redis-cli -s source.sock --rdb dump.rdb";
 
@@ -94,8 +104,7 @@ fn migration_page_runs_as_written() {
     let etcd = format!(
         "etcd --listen-peer-urls http://{peer} --listen-client-urls http://{etcd} --advertise-client-urls http://{etcd}"
     );
-    let source_redis =
-        "redis-server --port 0 --unixsocket source.sock --save '' --repl-diskless-sync-delay 0";
+    let source_redis = "redis-server --port 0 --unixsocket source.sock --save '' --databases 17 --repl-diskless-sync-delay 0";
     let _servers = [
         shell.start_server(&consul, "consul kv export", CONSUL_DATA),
         shell.start_server(&etcd, "etcdctl get a", ETCD_DATA),
@@ -129,6 +138,8 @@ fn migration_page_runs_as_written() {
         ("SELECT 1", "OK"),
         ("SCARD tags", "1024"),
         ("EXISTS visitors", "0"),
+        ("SELECT 2", "OK"),
+        ("DBSIZE", "3"),
     ]);
 
     let import = |name: &str, flags: &[&str]| {
