@@ -36,6 +36,12 @@ def summarize(mock: Mock) -> list[str]:
     return lines
 
 
+def silence_two_in_three(balancer: Balancer) -> None:
+    """Stages a run of bad luck, in which most probes and most other requests reach a silent node."""
+    probes, others = (itertools.cycle([3600, 3600, 0]) for _ in range(2))
+    balancer.intercept = lambda request: time.sleep(next(probes if b"/readyz" in request else others))
+
+
 def test_holders_at_three_members_exclude_each_other(connect: Connect, cleanup: ExitStack, tmp_path: Path) -> None:
     cluster = Cluster(cleanup, tmp_path, 3)
     inside, fences = threading.Lock(), []
@@ -103,9 +109,7 @@ def test_lock_and_registration_outlive_silent_nodes_behind_a_balancer(
     lock = connect(endpoints=balancers[0].url).lock(key)
     registration = connect(endpoints=balancers[1].url).register(f"{key}/me", "", ttl=12)
     for balancer in balancers:
-        # A run of bad luck: of every three requests, two reach a silent node.
-        delays = itertools.cycle([3600, 3600, 0])
-        balancer.intercept = lambda _, delays=delays: time.sleep(next(delays))  # type: ignore[misc]
+        silence_two_in_three(balancer)
     deadline = time.monotonic() + 13
     while time.monotonic() < deadline:
         assert lock.held and node.clients[0].get(f"{key}/me")

@@ -4,7 +4,8 @@
 
 /** @import { Request } from "./exchange.js" */
 /** @import { Limits, Transport } from "./transport.js" */
-import { RejectedError } from "./errors.js";
+import { RejectedError, UnavailableError } from "./errors.js";
+import { ATTEMPT_TIMEOUT } from "./exchange.js";
 import { now, onAbort, sleep } from "./time.js";
 import { isOutsideScope } from "./transport.js";
 
@@ -42,7 +43,7 @@ export class Hedger {
     const interval = Math.min(Math.max(this.#interval, 2 * this.#responseTime), INTERVAL_MAX);
     /** @type {Promise<{result: T, sentAt: number}>} */
     const first = new Promise((resolve, reject) => {
-      this.#transport.send(request, { ...limits, signal }).then(resolve, reject);
+      this.#send(request, { ...limits, signal }).then(resolve, reject);
       const sendCopies = async () => {
         for (let number = 1; number <= COPIES_MAX; number++) {
           await sleep(interval, signal);
@@ -68,5 +69,23 @@ export class Hedger {
   /** @param {number} sentAt */
   recordResponse(sentAt) {
     this.#responseTime = now() - sentAt;
+  }
+
+  /**
+   * @template T
+   * @param {Request<T>} request
+   * @param {Limits & {signal: AbortSignal}} limits
+   */
+  async #send(request, limits) {
+    const endsAt = now() + (request.attemptTimeout ?? ATTEMPT_TIMEOUT);
+    try {
+      return await this.#transport.send(request, limits);
+    } catch (error) {
+      if (!(error instanceof UnavailableError) || now() >= endsAt) throw error;
+      // The request may only have joined an earlier probe of a silent node, which left no time for copies.
+      return this.#transport.sendDirectly(request, 0, limits.signal).catch((later) => {
+        throw later instanceof UnavailableError ? error : later;
+      });
+    }
   }
 }

@@ -4,11 +4,12 @@ A balancer hides which node is silent, so the client cannot avoid that node. It 
 """
 
 import time
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
-from ._errors import RejectedError
+from ._errors import RejectedError, UnavailableError
 from ._exchange import Request
 from ._race import Race
 from ._runtime import Signal
@@ -35,10 +36,7 @@ class Hedger:
 
         async def send_copy(number: int) -> tuple[T, float]:
             own = replace(request, withdrawn=race.ended)
-            if number:
-                result = await self._transport.send_directly(own, number)
-            else:
-                result, _ = await self._transport.send(own, stop, retry_for)
+            result = await (self._transport.send_directly(own, number) if number else self._send(own, stop, retry_for))
             if not race.ended.is_set():
                 self.record_response(own)
             return result, own.sent_at
@@ -56,6 +54,17 @@ class Hedger:
 
     def record_response(self, request: Request[T]) -> None:
         self._response_time = time.monotonic() - request.sent_at
+
+    async def _send(self, request: Request[T], stop: Signal | None, retry_for: float | None) -> T:
+        started_at = time.monotonic()
+        try:
+            return (await self._transport.send(request, stop, retry_for))[0]
+        except UnavailableError:
+            # The request may only have joined an earlier probe of a silent node, which left no time for copies.
+            if time.monotonic() - started_at < request.attempt_timeout:
+                with suppress(UnavailableError):
+                    return await self._transport.send_directly(request, 0)
+            raise
 
 
 def is_refusal(error: Exception) -> bool:
