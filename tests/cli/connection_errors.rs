@@ -165,6 +165,38 @@ fn explains_proxy_errors_and_warns_that_write_may_have_succeeded() {
 }
 
 #[test]
+fn problem_document_of_a_gateway_does_not_refuse_a_write() {
+    for status in [408, 502, 503, 504] {
+        let body = format!(r#"{{"type":"about:blank","title":"t","status":{status},"detail":"Try again."}}"#);
+        let response = format!("HTTP/1.1 {status} No\r\nRetry-After: 1\r\nConnection: close\r\n\r\n{body}");
+        let endpoint = format!("http://{}", start_mock_server(None, response));
+        assert_error_contains(PUT_ARGS, &endpoint, None, &["may have been applied"]);
+    }
+}
+
+#[test]
+fn error_gives_the_cause_at_each_endpoint() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let ca = temp_dir.path().join("ca");
+    fs::write(&ca, TestAuthority::new().ca_pem()).unwrap();
+    let certificate = TestAuthority::new().issue("127.0.0.1", 4096);
+    let untrusted = format!("https://{}", start_mock_server(Some(server_tls_config(&certificate, None)), ""));
+    let down = format!("https://{}", unused_address());
+    let causes =
+        [format!("{untrusted} is not trusted"), format!("{down} cannot be reached: Connection refused")];
+    let dir = temp_dir.path().join("site");
+    let agent = ["bundle", "sync", "web", dir.to_str().unwrap(), "--name=shop", "--once"];
+    for endpoints in [format!("{untrusted},{down}"), format!("{down},{untrusted}")] {
+        for arguments in [GET_ARGS, PUT_ARGS, &["status"], &["watch"], &["accept-loss"], &agent] {
+            let mut command = mangrove();
+            command.args(arguments).args(["--endpoint", &endpoints, "--ca"]).arg(&ca);
+            let stderr = run(&mut command, WAIT_TIMEOUT).expect_code(1).stderr;
+            assert!(causes.iter().all(|cause| stderr.contains(cause)), "{arguments:?}: {stderr}");
+        }
+    }
+}
+
+#[test]
 fn interrupted_transfer_is_not_blamed_on_port_or_https() {
     let page = r#"{"items":[{"key":"a"}],"next":"b"}"#;
     let first_page =

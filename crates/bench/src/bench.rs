@@ -18,10 +18,9 @@ mod work_dir;
 use std::future::Future;
 
 use clap::{Args, Subcommand};
-use client::Client;
+use client::{Client, Credentials};
 use futures_util::future::LocalBoxFuture;
 
-pub use self::connection::Credentials;
 use super::error::CliError;
 use super::signals::StopSignals;
 

@@ -32,7 +32,7 @@ const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// The connection options, which the program shares among all of its commands.
 pub trait Connector: Args + Clone + Send + Sync + 'static {
-    /// Reads the files with the credentials, and returns a client.
+    /// Returns a client that follows changes to the files with the credentials.
     fn client(&self, options: ClientOptions) -> Result<Client, CliError>;
 
     /// Returns the endpoints of the last client if a CA file verifies them, and otherwise none.

@@ -49,6 +49,8 @@ const INTERRUPTED_WAIT_MAX: Duration = Duration::from_secs(5);
 pub struct RequestError {
     pub reason: String,
     pub is_transient: bool,
+    /// Whether the request was a write that may have been stored.
+    pub is_unconfirmed: bool,
 }
 
 impl From<RequestError> for String {
@@ -192,6 +194,7 @@ pub async fn download(
     let invalid = |error| RequestError {
         reason: format!("the archive of {id} is invalid: {error}"),
         is_transient: false,
+        is_unconfirmed: false,
     };
     Archive { content, bytes }.verify().map_err(invalid)
 }
@@ -329,18 +332,27 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         let timeout =
             if id.is_revert { self.plan.timeout.max(REVERT_TIMEOUT_MIN) } else { self.plan.timeout };
         let deadline = self.environment.now() + timeout;
-        loop {
-            if !id.is_revert {
-                self.check_interrupt()?;
+        let mut has_unconfirmed_write = false;
+        let reason = loop {
+            if !id.is_revert
+                && let Err(reason) = self.check_interrupt()
+            {
+                break reason;
             }
             match request().await {
+                Ok(result) => return Ok(result),
                 Err(error) if error.is_transient && self.environment.now() < deadline => {
+                    has_unconfirmed_write |= error.is_unconfirmed;
                     self.environment.show_progress(&format!("retrying: {}", error.reason));
                     self.environment.sleep(RETRY_INTERVAL).await;
                 }
-                result => return Ok(result?),
+                Err(error) => break error.reason,
             }
+        };
+        if has_unconfirmed_write {
+            return Err(format!("{reason} (but an earlier attempt may have been stored)"));
         }
+        Err(reason)
     }
 
     fn check_interrupt(&self) -> Result<(), String> {
@@ -379,7 +391,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
 
     /// Fails unless every live member answers, because a stage would cover that member's agents without observing them.
     async fn read_all_reports(&self) -> Result<Fleet, RequestError> {
-        let transient = |reason| RequestError { reason, is_transient: true };
+        let transient = |reason| RequestError { reason, is_transient: true, is_unconfirmed: false };
         let fleet = self.environment.read_reports().await.map_err(transient)?;
         match fleet.unanswered.iter().find(|member| !member.down) {
             Some(member) => {

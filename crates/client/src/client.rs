@@ -6,19 +6,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hyper::header::HeaderValue;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::authorization::{Authorization, READ_TIMEOUT, TokenFile};
+use crate::authorization::{Authorization, READ_TIMEOUT};
 use crate::certificate::ClientCertificate;
 use crate::connection_limit::{ConnectionLimit, DEFAULT_CONNECTIONS_MAX};
 use crate::connections::{Connections, DEFAULT_CONNECT_TIMEOUT};
+use crate::credential_files::LoadedToken;
 use crate::endpoint::{self, Endpoint};
-use crate::environment::Environment;
+use crate::environment;
 use crate::error::{Error, with_causes};
 use crate::http::RawConnection;
-use crate::reload::Reloader;
+use crate::reload::{ConnectionSource, Credentials};
 
 /// The default time to wait for a response before a read is also sent to the next endpoint.
 const DEFAULT_HEDGE_DELAY: Duration = Duration::from_secs(2);
@@ -82,10 +84,13 @@ impl Default for ClientOptions {
 pub struct Client {
     pub(crate) connections: Connections,
     pub(crate) authorization: Option<Authorization>,
-    reloader: Option<Arc<Reloader>>,
+    source: Option<Arc<ConnectionSource>>,
     /// The longest wait that a proxy is presumed to allow, and the time at which it has cut a longer one.
     pub(crate) wait_limit: Arc<Mutex<Option<(Duration, Instant)>>>,
     pub(crate) hedge_delay: Duration,
+    /// If set, a repeatable request is sent again at this interval while it has no response. A load balancer then passes
+    /// it to another node.
+    pub(crate) resend_interval: Option<Duration>,
     pub(crate) request_timeout: Duration,
     pub(crate) allows_slow_transfers: bool,
     pub(crate) is_import: bool,
@@ -119,23 +124,29 @@ impl Client {
     /// - `MANGROVE_CLIENT_CERT`: the path of a PEM file with a client certificate, if the nodes require one.
     /// - `MANGROVE_CLIENT_KEY`: the path of its private key, unless that is in the same file.
     ///
-    /// When a request has failed at all endpoints, the client reads these files again, and adopts their endpoints and
-    /// certificates. A client from [`Client::with_endpoints`] or [`Client::with_certificate`] does not.
+    /// The client follows changes to these files, as [`Credentials`] describes.
     ///
     /// # Errors
     /// See [`Client::new`]. Also returns [`Error::BadRequest`] if one of the files cannot be used.
     pub fn from_env() -> Result<Self, Error> {
-        let environment = Environment::capture();
-        let (settings, token_file) = environment.read()?;
-        let options = ClientOptions { token: environment.token.clone(), ..ClientOptions::default() };
-        let mut client = Self::build(settings.to_connections()?, options)?;
-        if let Some(file) = token_file {
-            client.authorization = Some(Authorization::from_file(file));
-        }
-        if environment.can_change() {
-            client.reloader = Some(Arc::new(Reloader::new(environment, settings)));
-        }
-        Ok(client)
+        let credentials = Credentials::read(&environment::credential_sources())?;
+        let endpoints = environment::endpoints(credentials.endpoints().is_some());
+        Self::with_credentials(endpoints.as_deref(), &credentials, ClientOptions::default())
+    }
+
+    /// Like [`Client::with`], but takes the token and the certificates from `credentials` instead of `options`, and
+    /// follows changes to their files. Without `endpoints`, the client uses and follows those of the access file.
+    ///
+    /// # Errors
+    /// See [`Client::new`]. Also returns [`Error::BadRequest`] if a certificate cannot be used.
+    pub fn with_credentials(
+        endpoints: Option<&[String]>,
+        credentials: &Credentials,
+        options: ClientOptions,
+    ) -> Result<Self, Error> {
+        let (connections, source) = credentials.connect(endpoints, options.connect_time_max)?;
+        let client = Self::build(connections, options)?;
+        Ok(Self { authorization: credentials.authorization.clone(), source: source.map(Arc::new), ..client })
     }
 
     /// Takes the access token from a file, and reads that file again whenever a node refuses the token. The client thus
@@ -147,32 +158,55 @@ impl Client {
     /// # Errors
     /// Returns [`Error::BadRequest`] if the file cannot be used.
     pub fn with_token_file(mut self, path: impl AsRef<Path>) -> Result<Self, Error> {
-        self.authorization = Some(Authorization::from_file(TokenFile::read(path.as_ref())?));
+        self.authorization = Some(Authorization::from_loaded(LoadedToken::read(path.as_ref())?)?);
         Ok(self)
     }
 
     /// Presents `certificate` to nodes that ask for a client certificate. The access token still decides the
-    /// permissions. The returned client shares no connections with earlier clones.
+    /// permissions. The returned client shares no connections with earlier clones, and follows no file but that of its
+    /// token.
     #[must_use]
     pub fn with_certificate(self, certificate: &ClientCertificate) -> Self {
         let client = self.current().into_owned();
-        Self { connections: client.connections.with_certificate(certificate), reloader: None, ..client }
+        Self { connections: client.connections.with_certificate(certificate), source: None, ..client }
     }
 
     /// Opens a connection to the first endpoint, for a caller that writes its own requests, such as a benchmark. The
-    /// caller must send the access token itself.
+    /// caller must send [`Client::authorization_header`] itself.
     ///
     /// # Errors
     /// Returns [`Error::Unreachable`] if the connection cannot be established.
     pub async fn open_raw_connection(&self) -> Result<RawConnection, Error> {
         let client = self.current();
-        let endpoint = client.connections.endpoints.first().ok_or(Error::NoEndpoint)?;
-        let connecting = client.connections.http.connect(endpoint.join("/")?);
+        let result = client.connect_to_first_endpoint().await;
+        if result.is_err()
+            && let Some(successor) = client.reload().await
+        {
+            return successor.connect_to_first_endpoint().await;
+        }
+        result
+    }
+
+    async fn connect_to_first_endpoint(&self) -> Result<RawConnection, Error> {
+        let endpoint = self.connections.endpoints.first().ok_or(Error::NoEndpoint)?;
+        let connecting = self.connections.http.connect(endpoint.join("/")?);
         connecting.await.map_err(|error| Error::Unreachable {
             endpoint: endpoint.as_str().to_owned(),
             reason: with_causes(&*error),
             sent: false,
         })
+    }
+
+    /// Returns the value of the header `Authorization`, if the client has a token.
+    pub fn authorization_header(&self) -> Option<HeaderValue> {
+        self.authorization.as_ref().map(Authorization::header)
+    }
+
+    /// Reads the token file again after a node has refused this value of [`Client::authorization_header`], and returns
+    /// whether there is another one now. Only a caller that writes its own requests needs this.
+    pub async fn replace_token(&self, refused: &HeaderValue) -> bool {
+        let Some(authorization) = &self.authorization else { return false };
+        authorization.replace(refused).await
     }
 
     /// Returns whether every endpoint uses HTTPS.
@@ -216,7 +250,8 @@ impl Client {
         Self { hedge_delay: delay, ..self }
     }
 
-    /// Returns a client for other endpoints, which shares this one's options, credentials and connections.
+    /// Returns a client for other endpoints, which shares this one's options, credentials and connections. It keeps
+    /// these endpoints even if the access file lists others later.
     ///
     /// # Errors
     /// See [`Client::new`].
@@ -226,7 +261,11 @@ impl Client {
     ) -> Result<Self, Error> {
         let endpoints = endpoint::parse_all(endpoints)?;
         let client = self.current().into_owned();
-        Ok(Self { connections: client.connections.with_endpoints(endpoints), reloader: None, ..client })
+        let Some(source) = &self.source else {
+            return Ok(Self { connections: client.connections.with_endpoints(endpoints), ..client });
+        };
+        let (connections, source) = source.with_endpoints(endpoints);
+        Ok(Self { connections, source: Some(Arc::new(source)), ..client })
     }
 
     /// Sets the number of concurrent requests to one endpoint, which is 256 by default and at least 1. Further requests
@@ -264,9 +303,10 @@ impl Client {
         Ok(Client {
             connections,
             authorization: options.token.as_deref().map(Authorization::from_token).transpose()?,
-            reloader: None,
+            source: None,
             wait_limit: Arc::default(),
             hedge_delay: DEFAULT_HEDGE_DELAY,
+            resend_interval: None,
             request_timeout: options.request_time_max,
             // The default timeout is an idle timeout, whereas one that the user chose is a deadline.
             allows_slow_transfers: options.request_time_max == ClientOptions::default().request_time_max,
@@ -282,16 +322,24 @@ impl Client {
     /// Returns this client with the newest endpoints and certificates. An endpoint's index is valid only for the client
     /// that has returned it.
     pub(crate) fn current(&self) -> Cow<'_, Self> {
-        let Some(reloader) = &self.reloader else { return Cow::Borrowed(self) };
-        match reloader.replacement_for(&self.connections) {
+        let Some(source) = &self.source else { return Cow::Borrowed(self) };
+        match source.replacement_for(&self.connections) {
             Some(connections) => Cow::Owned(Self { connections, ..self.clone() }),
             None => Cow::Borrowed(self),
         }
     }
 
+    /// Reads the files again for later requests. The one that has failed may never end, because it can be cancelled
+    /// while it waits for a silent endpoint.
+    pub(crate) fn reload_in_background(&self) {
+        if let Some(source) = &self.source {
+            source.reloader.reload_in_background();
+        }
+    }
+
     /// Reads the files again, and returns a client with their settings if those differ from this one's.
     pub(crate) async fn reload(&self) -> Option<Self> {
-        let _ = timeout(READ_TIMEOUT, Arc::clone(self.reloader.as_ref()?).reload()).await;
+        let _ = timeout(READ_TIMEOUT, self.source.as_ref()?.reloader.reload()).await;
         match self.current() {
             Cow::Owned(client) => Some(client),
             Cow::Borrowed(_) => None,

@@ -69,8 +69,8 @@ impl Client {
     /// Checks whether a node is ready to serve reads and writes. If it is not ready, this still returns `Ok`,
     /// with `ready` set to `false`.
     ///
-    /// With several endpoints, `ready` is `true` if any endpoint is ready. If none is, `reason` comes from
-    /// the last endpoint that responded.
+    /// With several endpoints, `ready` is `true` if any endpoint is ready. If none is, `reason` has the
+    /// cause at each endpoint.
     pub async fn ready(&self) -> Result<Readiness, Error> {
         match self.send_without_retry(&PreparedRequest::new(Method::GET, "/readyz")).await {
             Ok(response) => {

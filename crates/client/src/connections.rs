@@ -19,7 +19,7 @@ pub(crate) const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Connections {
     pub http: Http,
     tls: Arc<ClientConfig>,
-    connect_timeout: Duration,
+    pub connect_timeout: Duration,
     pub endpoints: Arc<[Endpoint]>,
     /// For each endpoint, whether it has ever returned a successful response.
     pub endpoint_has_succeeded: Arc<[AtomicBool]>,
@@ -52,6 +52,11 @@ impl Connections {
     pub fn with_certificate(self, certificate: &ClientCertificate) -> Self {
         let tls = present(self.tls.as_ref().clone(), Some(certificate));
         Self { http: Http::direct_or_proxied(tls, self.connect_timeout), ..self }
+    }
+
+    /// Returns whether both go back to one call of [`Connections::new`].
+    pub fn has_same_tls(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.tls, &other.tls)
     }
 
     /// Keeps the pool, and uses it for other endpoints.

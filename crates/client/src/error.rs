@@ -3,6 +3,9 @@
 use api::Problem;
 
 /// An error returned by a client call.
+///
+/// If several endpoints have failed, the variant and its fields describe the most informative failure, and `reason` or
+/// the problem's `detail` goes on with the cause at each other endpoint. See [`Error::split_causes`].
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// An endpoint is not a valid address. Nothing was sent.
@@ -33,7 +36,7 @@ pub enum Error {
     /// The connection could not be established or was interrupted, or the request timed out.
     #[error("{endpoint} cannot be reached: {reason}")]
     Unreachable {
-        /// The last endpoint that was tried.
+        /// The endpoint that has failed.
         endpoint: String,
         /// The chain of causes, from the outermost to the innermost.
         reason: String,
@@ -79,6 +82,16 @@ impl Error {
     /// Returns whether the request's condition was not met. The request has then stored nothing.
     pub fn is_failed_condition(&self) -> bool {
         matches!(self, Self::Problem(problem) if problem.status == 412)
+    }
+
+    /// Returns whether a write that has failed with this error may have been stored nevertheless.
+    pub fn may_have_stored(&self) -> bool {
+        match self {
+            Self::BadEndpoint { .. } | Self::NoEndpoint | Self::BadRequest { .. } => false,
+            Self::Problem(problem) => !problem.stored_nothing(),
+            Self::Unreachable { sent, .. } => *sent,
+            Self::OutcomeUnknown(_) | Self::Decode { .. } | Self::AnswerTooLarge { .. } => true,
+        }
     }
 
     /// Returns whether the connection failed after the endpoint had already responded. The endpoint either

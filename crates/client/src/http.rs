@@ -352,6 +352,6 @@ fn handshake(
 }
 
 /// Returns how long it takes to transfer `bytes` at the minimum transfer rate.
-fn max_transfer_time(bytes: usize) -> Duration {
+pub(crate) fn max_transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN
 }

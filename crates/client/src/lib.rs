@@ -38,9 +38,11 @@
 //! | | `http`, `proxy_timeout` | HTTP, and waits that a proxy cuts |
 //! | | `chooser` | The choice of an endpoint, with failover and hedging |
 //! | | `connections`, `connection_limit` | The endpoints with their pool, and the bound on concurrent requests |
-//! | Client | `authorization`, `environment`, `reload` | Token files, environment variables, and changes to their files |
+//! | Client | `credential_files`, `environment` | The files and variables with credentials |
+//! | | `authorization`, `reload` | Changes to the token, and to the other files |
 //! | | `client` | The `Client` type and its options |
 //! | Sending | `send` | Requests, with timeouts and retries |
+//! | | `failures` | One error for the failures at several endpoints |
 //! | Operations | `kv` | Operations on a single key |
 //! | | `types` | Counters, hashes, sets and TTL updates |
 //! | | `list`, `batch` | Operations on many keys |
@@ -79,9 +81,11 @@ mod client;
 mod cluster;
 mod connection_limit;
 mod connections;
+mod credential_files;
 mod endpoint;
 mod environment;
 mod error;
+mod failures;
 mod followers;
 mod health;
 mod history;
@@ -129,6 +133,7 @@ pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, MemberView, NodeView, PairView, Readiness,
     RemovedView, WaitsFor, Warning,
 };
+pub use credential_files::CredentialSources;
 pub use error::{Error, with_causes};
 pub use kv::{
     BatchOptions, DeleteOptions, Deleted, Head, Headed, PutOptions, Read, ReadOptions, Siblings, Value,
@@ -140,6 +145,7 @@ pub use long_poll::LongPoll;
 pub use mirror::{DecodedMirror, Mirror, MirrorOptions};
 pub use model::{ClusterId, HowMany, Part, Scope, ScopeError, Tags};
 pub use register::{RegisterOptions, Registration};
+pub use reload::Credentials;
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::{Export, ImportOptions, RecoveryOptions};
 pub use types::{Update, UpdateOptions, Updated};

@@ -17,6 +17,11 @@ use self::renewals::{Renewals, Status, ValueUpdate};
 use crate::client::Client;
 use crate::error::Error;
 
+/// The bounds of the interval at which a write without a response is sent again. Behind a load balancer, each copy may
+/// meet the same silent node, so about ten must fit into the time that a renewal has.
+const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const RESEND_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
 /// A key that stays in the store until [`Registration::close`]. If the registration is dropped instead, the key expires.
 #[derive(Debug)]
 #[must_use = "the renewals stop when the registration is dropped"]
@@ -58,7 +63,8 @@ impl Client {
         options: RegisterOptions,
     ) -> Result<Registration, Error> {
         // A write that meets a silent node must have time left for another one.
-        let client = self.clone().next_after(self.hedge_delay.min(options.ttl / 6));
+        let mut client = self.clone().next_after(self.hedge_delay.min(options.ttl / 6));
+        client.resend_interval = Some((options.ttl / 16).clamp(RESEND_INTERVAL_MIN, RESEND_INTERVAL_MAX));
         let (renewals, status) = Renewals::start(&client, key, value.into(), &options).await?;
         let (updates, receiver) = mpsc::channel(1);
         let renewals = tokio::spawn(renewals.run(receiver));

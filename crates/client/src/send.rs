@@ -12,21 +12,23 @@ use std::time::{Duration, Instant};
 use api::{Problem, Ready};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use futures_util::{Stream, stream};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{Stream, StreamExt, TryFutureExt, stream};
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::client::legacy::connect::capture_connection;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use crate::authorization::Authorization;
 use crate::certificate::describe_certificate_refusal;
 use crate::chooser::{Attempt, Plan, Probe, Verdict};
 use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
-use crate::http::{ConnectionHistory, Response};
+use crate::failures::{Failure, combine};
+use crate::http::{ConnectionHistory, Response, max_transfer_time};
 use crate::proxy_timeout::was_cut;
 
 const MAJORITY_HEADER: &str = "mangrove-majority";
@@ -43,6 +45,9 @@ const ERROR_BODY_BYTES_MAX: usize = 64 * 1024;
 /// backoff, so that clients do not all retry at the same time.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// The number of copies of a request that may be in flight beside the original. See `Client::resend_interval`.
+const RESENDS_MAX: usize = 10;
 
 /// A request in progress. An `async fn` is compiled again in every crate that awaits it, but a future that a
 /// non-inlined function has boxed is compiled only here.
@@ -92,12 +97,7 @@ impl PreparedRequest {
 
     /// Removes a finished attempt from `unconfirmed_attempts`, unless it may have been stored despite its error.
     fn record_outcome(&self, error: Option<&Error>) {
-        let is_known = match error {
-            None => true,
-            Some(Error::Unreachable { sent, .. }) => !sent,
-            Some(Error::Problem(problem)) => problem.stored_nothing(),
-            Some(_) => false,
-        };
+        let is_known = !error.is_some_and(Error::may_have_stored);
         if let Some(count) = self.unconfirmed_attempts.as_ref().filter(|_| is_known) {
             count.fetch_sub(1, Ordering::Relaxed);
         }
@@ -108,22 +108,22 @@ impl PreparedRequest {
     }
 
     /// Decides what an error means for this request and for the endpoint.
-    fn judge<T>(&self, error: Error, started_at: Instant) -> Verdict<Result<T, Error>, Error> {
-        match &error {
-            _ if was_cut(&error, started_at, self.long_poll_timeout) => Verdict::Answered(Err(error)),
-            _ if self.can_fail_over(&error) => Verdict::TryNext(error),
+    fn judge(&self, error: &Error, started_at: Instant) -> Verdict<(), ()> {
+        match error {
+            _ if was_cut(error, started_at, self.long_poll_timeout) => Verdict::Answered(()),
+            _ if self.can_fail_over(error) => Verdict::TryNext(()),
             Error::Problem(problem) => match problem.slug() {
                 // Another endpoint may be a member, or may have a wider scope.
-                "member-required" | "outside-scope" if self.prefers_majority => Verdict::TryNext(error),
+                "member-required" | "outside-scope" if self.prefers_majority => Verdict::TryNext(()),
                 // The response to a HEAD request has no problem type, so this may be `outside-scope` too.
-                "" if problem.status == 403 && self.method == Method::HEAD => Verdict::TryNext(error),
-                _ if matches!(problem.status, 401 | 421) => Verdict::Failed(Err(error)),
-                _ => Verdict::Answered(Err(error)),
+                "" if problem.status == 403 && self.method == Method::HEAD => Verdict::TryNext(()),
+                _ if matches!(problem.status, 401 | 421) => Verdict::Failed(()),
+                _ => Verdict::Answered(()),
             },
             Error::Unreachable { .. } | Error::Decode { .. } | Error::OutcomeUnknown(_) => {
-                Verdict::Failed(Err(error))
+                Verdict::Failed(())
             }
-            _ => Verdict::Answered(Err(error)),
+            _ => Verdict::Answered(()),
         }
     }
 }
@@ -160,7 +160,24 @@ impl Client {
     /// endpoints with a transient error, it is retried with backoff.
     #[inline(never)]
     pub(crate) fn send(&self, request: PreparedRequest) -> PendingRequest<'_, BufferedResponse> {
-        Box::pin(self.send_with_retry(request))
+        Box::pin(async move {
+            if request.is_repeatable && !request.method.is_safe() {
+                return self.send_repeatable_write(request).await;
+            }
+            self.send_with_retry(&request).await
+        })
+    }
+
+    /// An outage that follows an attempt without a response must not be reported as if nothing had been stored.
+    async fn send_repeatable_write(&self, mut request: PreparedRequest) -> Result<BufferedResponse, Error> {
+        let unconfirmed_attempts = Arc::clone(request.unconfirmed_attempts.get_or_insert_default());
+        let first_endpoint = self.endpoint_in_use()?;
+        match self.send_with_retry(&request).await {
+            Err(error) if is_outage(&error) && unconfirmed_attempts.load(Ordering::Relaxed) > 0 => {
+                Err(error.after_unconfirmed_attempt(first_endpoint))
+            }
+            result => result,
+        }
     }
 
     pub(crate) async fn post_json<T: for<'de> Deserialize<'de>>(
@@ -174,11 +191,15 @@ impl Client {
         self.send(request).await?.json()
     }
 
-    async fn send_with_retry(&self, request: PreparedRequest) -> Result<BufferedResponse, Error> {
+    async fn send_with_retry(&self, request: &PreparedRequest) -> Result<BufferedResponse, Error> {
         let started_at = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
-            let error = match self.try_current_endpoints(&request).await {
+            let result = match self.resend_interval {
+                Some(interval) if request.is_repeatable => self.send_with_resends(request, interval).await,
+                _ => self.try_current_endpoints(request).await,
+            };
+            let error = match result {
                 Err(error) if was_cut(&error, started_at, request.long_poll_timeout) => return Err(error),
                 Err(error) if request.is_repeatable && is_transient(&error) => error,
                 result => return result,
@@ -189,6 +210,31 @@ impl Client {
             }
             tokio::time::sleep(delay).await;
             backoff = (backoff * 2).min(RETRY_BACKOFF_MAX);
+        }
+    }
+
+    /// Sends copies of a request until the original ends, or until a node answers a copy.
+    async fn send_with_resends(
+        &self,
+        request: &PreparedRequest,
+        interval: Duration,
+    ) -> Result<BufferedResponse, Error> {
+        let interval = interval + request.long_poll_timeout + max_transfer_time(request.body.len());
+        let mut original = self.send_without_retry(request);
+        let mut copies: FuturesUnordered<PendingRequest<'_, BufferedResponse>> = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                result = &mut original => return result,
+                Some(result) = copies.next() => {
+                    if !result.as_ref().is_err_and(is_outage) {
+                        return result;
+                    }
+                }
+                () = tokio::time::sleep(interval), if copies.len() < RESENDS_MAX => {
+                    copies.push(self.send_without_retry(request));
+                }
+            }
         }
     }
 
@@ -300,13 +346,14 @@ impl Client {
     ) -> Result<Response, Error> {
         let mut has_new_token = false;
         loop {
-            let header = self.authorization.as_ref().map(Authorization::header);
-            let response = self.exchange(attempt, request, header.clone(), limit).await?;
+            let header = self.authorization_header();
+            let response = self.exchange(attempt, request, header.clone(), limit).await;
+            let response = response.inspect_err(|_| self.reload_in_background())?;
             // A node that refuses the token has not executed the request, so even a write may be repeated.
-            if response.status == StatusCode::UNAUTHORIZED
+            if matches!(response.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
                 && !has_new_token
-                && let Some((authorization, refused)) = self.authorization.as_ref().zip(header)
-                && authorization.replace(&refused).await
+                && let Some(refused) = header
+                && self.replace_token(&refused).await
             {
                 has_new_token = true;
                 continue;
@@ -420,7 +467,8 @@ fn interrupted_error(endpoint: &str, cause: &str, sent: bool) -> Error {
     Error::Unreachable { endpoint: endpoint.to_owned(), reason, sent }
 }
 
-/// Converts an error response to the error for its problem, or to `Error::Decode` if it has no problem document.
+/// Converts an error response to the error for its problem, or to `Error::Decode` if it has no problem document
+/// that says what became of the request.
 fn error_from_response(
     endpoint: &Endpoint,
     request: &PreparedRequest,
@@ -431,6 +479,15 @@ fn error_from_response(
     let header_str = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let is_problem_json = header_str(CONTENT_TYPE.as_str()) == Some("application/problem+json");
     let mut problem = match serde_json::from_slice::<Problem>(body) {
+        // A gateway may write its own problem documents, and may have passed the request on before it failed.
+        Ok(problem)
+            if problem.slug().is_empty()
+                && (status.is_server_error() || status == StatusCode::REQUEST_TIMEOUT) =>
+        {
+            let reason =
+                format!("status {status} with the problem document of another server: {}", problem.detail);
+            return Error::Decode { endpoint: endpoint.as_str().to_owned(), reason };
+        }
         Ok(problem) => problem,
         // A HEAD response has no body, so the problem is built from the status code.
         Err(_) if is_problem_json && request.method == Method::HEAD => Problem {
@@ -490,6 +547,10 @@ fn is_transient(error: &Error) -> bool {
     match error {
         Error::Unreachable { .. } => true,
         Error::Problem(problem) => matches!(problem.status, 503 | 504),
+        // A load balancer may choose another node next time.
+        Error::Decode { reason, .. } => {
+            ["status 502", "status 503", "status 504"].iter().any(|status| reason.starts_with(status))
+        }
         _ => false,
     }
 }
@@ -499,19 +560,6 @@ fn retry_after_delay(error: &Error) -> Duration {
     match error {
         Error::Problem(problem) => Duration::from_secs(problem.retry_after_s.unwrap_or_default()),
         _ => Duration::ZERO,
-    }
-}
-
-/// Returns the more informative of two errors. A node's problem document ranks above a request that was sent
-/// but not answered, which ranks above a failure to connect. `outside-scope` ranks last, because the request may succeed
-/// once the other endpoint has recovered.
-fn more_informative_error(earlier: Error, later: Error) -> Error {
-    match (&earlier, &later) {
-        (Error::Problem(problem), _) if problem.slug() == "outside-scope" => later,
-        (_, Error::Problem(problem)) if problem.slug() == "outside-scope" => earlier,
-        (Error::Problem(_), Error::Unreachable { .. })
-        | (Error::Unreachable { sent: true, .. }, Error::Unreachable { sent: false, .. }) => earlier,
-        _ => later,
     }
 }
 
@@ -629,6 +677,13 @@ impl Client {
         R: Future<Output = Result<T, Error>>,
     {
         let (read, started_at) = (&read, Instant::now());
+        let failures = &Mutex::new(Vec::new());
+        let to_failure = &|attempt: Attempt, error: Error| Failure {
+            endpoint: self.endpoint(attempt.index).map(Endpoint::as_str).unwrap_or_default().to_owned(),
+            error,
+        };
+        let record = &|attempt: Attempt, error: Error| failures.lock().push(to_failure(attempt, error));
+        let acquire = |attempt: Attempt| acquire(attempt).map_err(move |error| record(attempt, error));
         let finish = |attempt: Attempt, response: Result<Response, Error>| async move {
             let result = match response {
                 Ok(response) if attempt.requires_majority && is_refused_as_cut_off(&response) => {
@@ -639,9 +694,17 @@ impl Client {
                 Err(error) => Err(error),
             };
             request.record_outcome(result.as_ref().err());
-            match result {
-                Ok(_) => Verdict::Answered(result),
-                Err(error) => request.judge(error, started_at),
+            let Err(error) = result else { return Verdict::Answered(result) };
+            match request.judge(&error, started_at) {
+                Verdict::Answered(()) => Verdict::Answered(Err(error)),
+                Verdict::Failed(()) => {
+                    Verdict::Failed(Err(to_failure(attempt, error).to_error(&failures.lock())))
+                }
+                Verdict::TryNext(()) => {
+                    record(attempt, error);
+                    Verdict::TryNext(())
+                }
+                Verdict::CutOff => Verdict::CutOff,
             }
         };
         let probe: Probe = &|index| self.probe_majority(index);
@@ -660,9 +723,7 @@ impl Client {
             let to = self.endpoint(to)?.as_str();
             tracing::info!("the client has moved from {from} to {to}");
         }
-        result.map_err(|errors| {
-            errors.into_iter().reduce(more_informative_error).unwrap_or(Error::NoEndpoint)
-        })?
+        result.unwrap_or_else(|_| Err(combine(&failures.lock())))
     }
 
     async fn within<T>(

@@ -4,6 +4,7 @@
 mod chooser;
 mod client;
 mod connections;
+mod failures;
 mod hanging;
 mod lock;
 mod long_poll;

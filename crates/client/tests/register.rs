@@ -42,6 +42,19 @@ async fn renews_elsewhere_if_its_node_hangs() {
     wait_until(|| second.fake.values(b"k") == [b"address"]).await;
 }
 
+/// The original is still waiting when its copies arrive, so the renewal has not lost the time of a timeout.
+#[tokio::test]
+async fn sends_a_write_again_while_a_balancer_holds_it_at_a_silent_node() {
+    let balancer = ManualServer::start().await;
+    let (client, key) = (Client::new([balancer.address()]).unwrap(), key("k"));
+    let writes = async {
+        let silent = [balancer.accept().await, balancer.accept().await];
+        assert_eq!(confirm(balancer.accept().await, "third").await, silent[0].request);
+        silent
+    };
+    drop(join!(client.register(&key, "", Duration::from_secs(6)), writes).0.unwrap());
+}
+
 #[tokio::test]
 async fn update_is_stored_at_once_and_a_rejected_one_keeps_the_value() {
     let node = start_node().await;

@@ -60,6 +60,17 @@ async fn repeats_a_refused_write_once_the_file_has_a_new_token() {
 }
 
 #[tokio::test]
+async fn request_that_the_token_forbids_is_repeated_with_a_new_one() {
+    let server = ManualServer::start().await;
+    let file = file_with("narrow");
+    let client = Client::new([server.address()]).unwrap().with_token_file(&file).unwrap();
+    fs::write(&file, "wide").unwrap();
+    let responses = async { [received_token(&server, 403).await, received_token(&server, 200).await] };
+    let key = key("k");
+    assert_eq!(join!(client.put(&key, ""), responses).1, ["narrow", "wide"]);
+}
+
+#[tokio::test]
 async fn watch_follows_a_rotation() {
     let server = ManualServer::start().await;
     let file = file_with("old");

@@ -42,7 +42,7 @@ impl ValueError {
 /// Converts an error from constructing the client, such as an invalid endpoint.
 pub fn explain_client_setup(error: Error) -> CliError {
     match error {
-        Error::BadRequest { .. } => CliError::Refused(error.to_string()),
+        Error::BadRequest { reason } => CliError::Refused(reason),
         _ => CliError::Refused(format!("{error}; correct --endpoint or MANGROVE_ENDPOINTS")),
     }
 }
@@ -97,8 +97,9 @@ fn to_cli_error(error: Error, is_write: bool) -> CliError {
     }
 }
 
-/// Formats the error as one line that includes a suggested next step.
+/// Formats the error as one line that includes a suggested next step, and the cause at each endpoint that has failed.
 pub fn error_message(error: Error, is_write: bool) -> String {
+    let (error, other_causes) = error.split_causes();
     let line = match &error {
         // The `detail` of a node's problem document already includes advice.
         Error::Problem(problem) | Error::OutcomeUnknown(problem) if !problem.detail.is_empty() => {
@@ -114,9 +115,28 @@ pub fn error_message(error: Error, is_write: bool) -> String {
         Error::Decode { endpoint, reason } => {
             format!("{error}; {}", unexpected_response_hint(endpoint, reason, is_write))
         }
+        _ if is_write && error.may_have_stored() => format!("{error}; {MAYBE_APPLIED_HINT}"),
         _ => error.to_string(),
     };
-    sanitize(&line)
+    let others = other_causes.iter().map(|cause| describe_other_cause(cause));
+    sanitize(&join_causes(std::iter::once(line).chain(others)))
+}
+
+/// Joins the descriptions of the failures at several endpoints into one line.
+pub fn join_causes(causes: impl IntoIterator<Item = String>) -> String {
+    let join = |line: String, cause: String| format!("{}; also, {cause}", line.trim_end_matches('.'));
+    causes.into_iter().reduce(join).unwrap_or_default()
+}
+
+/// Shortens one of [`Error::split_causes`]. Only a TLS error gets its own advice.
+fn describe_other_cause(cause: &str) -> String {
+    let Some((endpoint, reason)) = cause.split_once(" cannot be reached: ") else {
+        return replace_http_advice(cause);
+    };
+    match describe_tls_error(endpoint, reason, /* sent */ false) {
+        Some(message) => format!("{endpoint} {message}"),
+        None => format!("{endpoint} cannot be reached: {}", root_cause(reason)),
+    }
 }
 
 /// The start of each closing advice that a node words for HTTP clients, and its replacement for commands.

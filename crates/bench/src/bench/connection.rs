@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::http::RawConnection;
-use client::{Client, ClientCertificate, ClientOptions};
+use client::{Client, ClientOptions, Credentials};
 use command::explain::explain_client_setup;
 use hyper::Uri;
+use hyper::header::HeaderValue;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -27,24 +28,11 @@ const HEADERS_MAX: usize = 48;
 /// The minimum free space in the read buffer before each read.
 const READ_SPACE_BYTES_MIN: usize = 16 * 1024;
 
-/// The settings with which a benchmark reaches an existing cluster.
-#[derive(Default)]
-pub struct Credentials {
-    /// The access token.
-    pub token: Option<String>,
-    /// The PEM-encoded CA certificates, or `None` to trust those of the system.
-    pub authorities: Option<Vec<u8>>,
-    /// The client certificate.
-    pub certificate: Option<ClientCertificate>,
-    /// The endpoints in the access file, if there is one.
-    pub endpoints: Vec<String>,
-}
-
 /// A node's HTTP endpoint.
 pub(crate) struct Host {
     /// The URL as the user entered it.
     pub(crate) url: String,
-    /// The headers of every request, without the last line end. They include the access token.
+    /// The headers of every request except the access token, without the last line end.
     headers: String,
     /// The prefix of every request path, without a trailing slash.
     base_path: String,
@@ -76,22 +64,15 @@ impl Host {
 
     /// Accepts the same URLs as the other commands.
     pub(crate) fn from_url(url: &str, credentials: &Credentials) -> Result<Self, CliError> {
-        let Credentials { token, authorities, certificate, .. } = credentials;
-        let options =
-            ClientOptions { token: token.clone(), authorities: authorities.clone(), ..control_options() };
-        // This also checks that the token is valid in a header.
-        let mut client = Client::with([url], options).map_err(explain_client_setup)?;
-        if let Some(certificate) = certificate {
-            client = client.with_certificate(certificate);
-        }
+        let client = Client::with_credentials(Some(&[url.to_owned()]), credentials, control_options())
+            .map_err(explain_client_setup)?;
         let scheme = if url.contains("://") { "" } else { "http://" };
         let uri =
             Uri::try_from(format!("{scheme}{url}")).map_err(|error| CliError::Refused(error.to_string()))?;
         let authority = uri.authority().map(ToString::to_string).unwrap_or_default();
-        let authorization = token.as_ref().map(|token| format!("\r\nauthorization: Bearer {token}"));
         Ok(Self {
             url: url.to_owned(),
-            headers: format!("host: {authority}{}", authorization.unwrap_or_default()),
+            headers: format!("host: {authority}"),
             base_path: uri.path().trim_end_matches('/').to_owned(),
             route: Route::Existing(Box::new(client)),
         })
@@ -110,6 +91,30 @@ impl Host {
         match &self.route {
             Route::Local(_) => Client::with([&self.url], control_options()).map_err(explain_client_setup),
             Route::Existing(client) => Ok(Client::clone(client)),
+        }
+    }
+
+    fn authorization(&self) -> Option<HeaderValue> {
+        match &self.route {
+            Route::Local(_) => None,
+            Route::Existing(client) => client.authorization_header(),
+        }
+    }
+
+    /// Appends the request line and the headers of every request, without the last line end.
+    fn encode_head(
+        &self,
+        buffer: &mut Vec<u8>,
+        method: &str,
+        target: &str,
+        authorization: Option<&HeaderValue>,
+    ) {
+        for part in [method, " ", &self.base_path, target, " HTTP/1.1\r\n", &self.headers] {
+            buffer.extend_from_slice(part.as_bytes());
+        }
+        if let Some(authorization) = authorization {
+            buffer.extend_from_slice(b"\r\nauthorization: ");
+            buffer.extend_from_slice(authorization.as_bytes());
         }
     }
 
@@ -181,6 +186,8 @@ pub struct Response<'a> {
 #[derive(Debug)]
 pub struct Connection {
     host: Arc<Host>,
+    /// The host's token when it was last needed. A copy keeps the clients of a benchmark from sharing a lock.
+    authorization: Option<HeaderValue>,
     stream: Option<RawConnection>,
     write_buffer: Vec<u8>,
     read_buffer: Vec<u8>,
@@ -197,7 +204,13 @@ struct ResponseHead {
 
 impl Connection {
     pub(crate) fn new(host: Arc<Host>) -> Self {
-        Self { host, stream: None, write_buffer: Vec::new(), read_buffer: Vec::new() }
+        Self {
+            authorization: host.authorization(),
+            host,
+            stream: None,
+            write_buffer: Vec::new(),
+            read_buffer: Vec::new(),
+        }
     }
 
     /// Creates a connection to the server at `address`.
@@ -212,6 +225,32 @@ impl Connection {
         target: &str,
         body: &[u8],
     ) -> Result<Response<'_>, RequestError> {
+        let mut head = self.exchange(method, target, body).await?;
+        // A node that refuses the token has not executed the request.
+        if head.status == 401 && self.replace_token().await {
+            head = self.exchange(method, target, body).await?;
+        }
+        let body =
+            self.read_buffer.get(head.body_offset..head.body_offset + head.body_bytes).unwrap_or_default();
+        Ok(Response { status: head.status, body })
+    }
+
+    /// Returns whether the token file has another token than the one that the node has refused.
+    async fn replace_token(&mut self) -> bool {
+        let (Route::Existing(client), Some(refused)) = (&self.host.route, &self.authorization) else {
+            return false;
+        };
+        let is_replaced = client.replace_token(refused).await;
+        self.authorization = client.authorization_header();
+        is_replaced
+    }
+
+    async fn exchange(
+        &mut self,
+        method: &str,
+        target: &str,
+        body: &[u8],
+    ) -> Result<ResponseHead, RequestError> {
         self.encode_request(method, target, body);
         let head = match timeout(REQUEST_TIMEOUT, self.round_trip()).await {
             Ok(Ok(head)) => head,
@@ -227,16 +266,12 @@ impl Connection {
         if head.closes_connection {
             self.stream = None;
         }
-        let body =
-            self.read_buffer.get(head.body_offset..head.body_offset + head.body_bytes).unwrap_or_default();
-        Ok(Response { status: head.status, body })
+        Ok(head)
     }
 
     fn encode_request(&mut self, method: &str, target: &str, body: &[u8]) {
         self.write_buffer.clear();
-        for part in [method, " ", &self.host.base_path, target, " HTTP/1.1\r\n", &self.host.headers] {
-            self.write_buffer.extend_from_slice(part.as_bytes());
-        }
+        self.host.encode_head(&mut self.write_buffer, method, target, self.authorization.as_ref());
         if method != "GET" {
             if method == "POST" {
                 self.write_buffer.extend_from_slice(b"\r\ncontent-type: application/json");
@@ -332,12 +367,11 @@ impl Host {
     /// Requests `target` as NDJSON and reads the response to its end.
     pub(crate) async fn read_listing(&self, target: &str) -> Result<ListingStats, RequestError> {
         let mut stream = self.connect().await?;
-        let request = format!(
-            "GET {}{target} HTTP/1.1\r\n{}\r\naccept: application/x-ndjson\r\n\r\n",
-            self.base_path, self.headers
-        );
+        let mut request = Vec::new();
+        self.encode_head(&mut request, "GET", target, self.authorization().as_ref());
+        request.extend_from_slice(b"\r\naccept: application/x-ndjson\r\n\r\n");
         let started_at = Instant::now();
-        send(&mut stream, request.as_bytes()).await?;
+        send(&mut stream, &request).await?;
         let (mut buffer, mut tail, mut total_bytes) = (vec![0; LISTING_BUFFER_BYTES], Vec::new(), 0);
         loop {
             let result = timeout(REQUEST_TIMEOUT, stream.read(&mut buffer))

@@ -14,7 +14,8 @@ pub(crate) use self::args::{Durability, LoadArgs, VALUE_BYTES_MAX};
 use self::args::{Scenario, validate, value_bytes};
 use self::report::MeasurementReport;
 use self::with_repair::{WITH_REPAIR_NODE_COUNT, run_with_repair};
-use super::connection::{Credentials, Host};
+use super::Credentials;
+use super::connection::Host;
 use super::fill::KeyWriter;
 use super::measure::{Measurement, measure};
 use super::nodes::BenchCluster;
@@ -31,7 +32,7 @@ pub(crate) async fn run(
     stop_signal: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
     if arguments.endpoints.is_empty() {
-        arguments.endpoints.clone_from(&credentials.endpoints);
+        arguments.endpoints = credentials.endpoints().unwrap_or_default();
     }
     validate(&arguments)?;
     if !arguments.endpoints.is_empty() {

@@ -22,9 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use self::executor::Executor;
 use self::stand_ins::EndpointRefresher;
-use super::{
-    DynConnector, Invocation, client_options, host_name, keys, listen_for_signals, parse_duration, parse_name,
-};
+use super::{DynConnector, Invocation, host_name, keys, listen_for_signals, parse_duration, parse_name};
 use crate::agent::{Action, Agent, AgentOptions, Reporter};
 use crate::index::Index;
 use crate::publisher::RequestError;
@@ -96,8 +94,6 @@ struct Driver<'a> {
     started_at: Instant,
     agent: RefCell<Agent>,
     remote: RefCell<Remote>,
-    /// The endpoints with their stand-ins, or `None` if those of the connector apply.
-    endpoints: RefCell<Option<Vec<String>>>,
     /// The last status in the log.
     logged: RefCell<Option<String>>,
     /// Whether the log says that a waiting read was refused.
@@ -132,7 +128,6 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs>) -> Result<(), CliErro
         started_at: Instant::now(),
         agent: agent.into(),
         remote: invocation.connect(HowMany::default())?.into(),
-        endpoints: RefCell::default(),
         logged: RefCell::default(),
         has_polled: false.into(),
         has_reconnected: false.into(),
@@ -186,7 +181,7 @@ async fn refuse_damaged_node(client: &Client) -> Result<(), RequestError> {
         return Ok(());
     }
     let reason = "the node warns data-lost, so its revisions may be outdated; restore its data, or run mangrove accept-loss";
-    Err(RequestError { reason: reason.to_owned(), is_transient: true })
+    Err(RequestError { reason: reason.to_owned(), is_transient: true, is_unconfirmed: false })
 }
 
 fn timestamp() -> String {
@@ -284,29 +279,14 @@ impl Driver<'_> {
             sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
             if has_failed {
                 etag = None;
-                self.renew_client().await;
             }
         }
     }
 
-    /// Reads the files with the token and the CA certificates again, because they may have been replaced.
-    async fn renew_client(&self) {
-        let connector = self.connector.clone();
-        if let Ok(Ok(client)) = tokio::task::spawn_blocking(move || connector.client(client_options())).await
-        {
-            self.set_client(client);
-        }
-    }
-
     fn use_endpoints(&self, endpoints: &[String]) {
-        self.endpoints.replace(Some(endpoints.to_vec()));
-        self.set_client(self.remote().client);
-    }
-
-    fn set_client(&self, client: Client) {
-        let moved =
-            self.endpoints.borrow().as_ref().and_then(|endpoints| client.with_endpoints(endpoints).ok());
-        self.remote.borrow_mut().client = moved.unwrap_or(client);
+        if let Ok(client) = self.remote().client.with_endpoints(endpoints) {
+            self.remote.borrow_mut().client = client;
+        }
     }
 
     /// `etag` is `None` for a read that must not wait, and `Some(None)` while there is no index.
@@ -346,11 +326,7 @@ impl Driver<'_> {
 
     async fn send(&self, report: &AgentReport) -> Result<ReportReceipt, String> {
         let Remote { client, bundle, .. } = self.remote();
-        let result = client.put_report(&bundle, &self.name, report).await;
-        if matches!(&result, Err(Error::Problem(problem)) if matches!(problem.status, 401 | 403)) {
-            self.renew_client().await;
-        }
-        result.map_err(|error| error_message(error, false))
+        client.put_report(&bundle, &self.name, report).await.map_err(|error| error_message(error, false))
     }
 
     async fn send_reports(&self, reporter: &mut Reporter) -> Infallible {

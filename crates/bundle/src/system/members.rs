@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use api::reports::{AgentReport, AgentState, REPORT_INTERVAL, ReportEntry, is_name};
 use client::Client;
-use command::explain::error_message;
+use command::explain::{error_message, join_causes};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
@@ -25,21 +25,22 @@ pub struct Member {
 impl Member {
     /// Returns each report with the time at which it was read.
     async fn read_reports(&self, bundle: &str) -> Result<Vec<(Instant, ReportEntry)>, String> {
-        let mut result = Err(UNKNOWN_ADDRESS.to_owned());
+        let mut problems = Vec::new();
         for client in &self.clients {
-            result = self.read_pages(client, bundle).await;
-            if result.is_ok() {
-                break;
+            match self.read_pages(client, bundle).await {
+                Ok(entries) => return Ok(entries),
+                Err(problem) => problems.push(problem),
             }
         }
-        result
+        Err(describe_problems(problems))
     }
 
     /// Reports a clean stop on behalf of an agent, and returns whether this member knew it.
     pub async fn mark_stopped(&self, bundle: &str, agent: &str) -> Result<bool, String> {
-        let mut problem = UNKNOWN_ADDRESS.to_owned();
+        let mut problems = Vec::new();
         for client in &self.clients {
-            let Ok(mut entries) = self.read_pages(client, bundle).await.map_err(|reason| problem = reason)
+            let Ok(mut entries) =
+                self.read_pages(client, bundle).await.map_err(|reason| problems.push(reason))
             else {
                 continue;
             };
@@ -53,7 +54,7 @@ impl Member {
             }
             return Ok(!entries.is_empty());
         }
-        Err(problem)
+        Err(describe_problems(problems))
     }
 
     async fn read_uptime(&self) -> Option<Duration> {
@@ -83,6 +84,12 @@ impl Member {
         }
         Err("its list of reports does not end".to_owned())
     }
+}
+
+/// Describes the failure at each address of a member. An endpoint may also be the advertised address.
+fn describe_problems(mut problems: Vec<String>) -> String {
+    problems.dedup();
+    if problems.is_empty() { UNKNOWN_ADDRESS.to_owned() } else { join_causes(problems) }
 }
 
 pub async fn read_fleet(members: &[Member], bundle: &str) -> Fleet {

@@ -31,7 +31,8 @@ fn request_error(error: Error, is_write: bool) -> RequestError {
         Error::Problem(problem) => matches!(problem.status, 408 | 412 | 500 | 502..=504 | 507 | 508),
         error => matches!(error, Error::Unreachable { .. } | Error::Decode { .. } | Error::OutcomeUnknown(_)),
     };
-    RequestError { reason: error_message(error, is_write), is_transient }
+    let is_unconfirmed = is_write && error.may_have_stored();
+    RequestError { reason: error_message(error, is_write), is_transient, is_unconfirmed }
 }
 
 impl From<Error> for RequestError {
@@ -41,7 +42,7 @@ impl From<Error> for RequestError {
 }
 
 fn permanent(reason: String) -> RequestError {
-    RequestError { reason, is_transient: false }
+    RequestError { reason, is_transient: false, is_unconfirmed: false }
 }
 
 fn key(text: String) -> Result<Key, RequestError> {

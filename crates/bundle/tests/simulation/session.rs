@@ -32,7 +32,7 @@ async fn next_step() {
 }
 
 fn unavailable() -> RequestError {
-    RequestError { reason: "unavailable".into(), is_transient: true }
+    RequestError { reason: "unavailable".into(), is_transient: true, is_unconfirmed: false }
 }
 
 impl Session<'_> {

@@ -210,7 +210,7 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
     };
     let options = AccessTokenOptions { read, write, admin, follow, scope, report, ttl };
     let remote = endpoints.connect()?;
-    let destination = destination.open(endpoints.addresses(), remote.ca_pem())?;
+    let destination = destination.open(endpoints.addresses(), remote.ca_pem().as_deref())?;
     let created = remote.client.make_token(&name, &options).await.map_err(explain_write_error)?;
     if let Some(scope) = &options.scope {
         warn_about_reads_outside(scope, &options.read, &name);
@@ -241,7 +241,7 @@ async fn rotate_access_token(arguments: RotateTokenArgs) -> Result<(), CliError>
         return Err(CliError::Refused(reason.to_owned()));
     }
     let remote = endpoints.connect()?;
-    let destination = destination.open(endpoints.addresses(), remote.ca_pem())?;
+    let destination = destination.open(endpoints.addresses(), remote.ca_pem().as_deref())?;
     let client = remote.client;
     let rotated = client.rotate_token(&name, Some(overlap), ttl).await.map_err(explain_write_error)?;
     destination.deliver(&rotated)?;

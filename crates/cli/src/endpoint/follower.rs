@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use client::{ClusterView, FollowerView};
 use command::error::CliError;
+use command::explain::join_causes;
 use command::output::sanitize;
 use command::test_timeouts::response_timeout;
 
@@ -49,21 +50,27 @@ impl RemoteClient {
         view: &ClusterView,
     ) -> Result<(Self, ClusterView), CliError> {
         let follower = self.client.followers().await?.follower.unwrap_or_default();
-        let mut reason = "the follower knows none".to_owned();
+        let mut reasons = Vec::new();
         for address in member_candidates(&follower).take(CANDIDATES_MAX) {
             if address == service::REDACTED_URL {
-                reason = "the follower shows their addresses only to a token that was created with --admin"
-                    .to_owned();
+                reasons.push(
+                    "the follower shows their addresses only to a token that was created with --admin"
+                        .to_owned(),
+                );
                 break;
             }
             match self.connect_to_member_at(address, view).await {
                 Ok(member) => return Ok(member),
                 Err(error) => {
-                    reason =
-                        format!("the request to {address} failed: {}", error.message().unwrap_or_default())
+                    reasons.push(format!(
+                        "the request to {address} failed: {}",
+                        error.message().unwrap_or_default()
+                    ));
                 }
             }
         }
+        let reason =
+            if reasons.is_empty() { "the follower knows none".to_owned() } else { join_causes(reasons) };
         Err(CliError::Failed(sanitize(&format!(
             "{} is a follower, and this command also needs a member of its cluster, but {reason}",
             view.node.name

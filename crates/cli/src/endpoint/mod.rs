@@ -6,19 +6,20 @@ mod follower;
 use std::fs::File;
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Once;
 use std::time::Duration;
 
 use clap::Args;
-use client::{Client, ClientCertificate, ClientOptions, ClusterView, MemberView, RemovedView};
+use client::{Client, ClientOptions, ClusterView, Credentials, MemberView, RemovedView};
 use command::error::CliError;
-use command::explain::explain_client_setup;
+use command::explain::{explain_client_setup, join_causes};
 use command::output::{sanitize, warn_at_terminal};
 use command::test_timeouts::response_timeout;
 use futures_util::future::join_all;
 use service::find_node;
+use settings::Settings;
 use settings::values::expand_path;
-use settings::{Settings, read_small_file};
 
 pub(crate) use self::credentials::CredentialArgs;
 pub(crate) use self::follower::is_follower;
@@ -83,12 +84,12 @@ impl EndpointArgs {
     }
 
     pub(crate) fn connect_with_options(&self, options: ClientOptions) -> Result<RemoteClient, CliError> {
-        let options = self.credentials.add_credentials(options)?;
-        let certificate = self.credentials.read_certificate()?;
+        let credentials = self.credentials.load()?;
         if self.addresses().is_empty() {
-            return Ok(RemoteClient::local(options)?.with_certificate(certificate));
+            return RemoteClient::local(credentials, options);
         }
-        let remote = RemoteClient::new(self.addresses(), options)?.with_certificate(certificate);
+        let given = Vec::from_iter(self.names().map(str::to_owned));
+        let remote = RemoteClient::new((!self.endpoint.is_empty()).then_some(&given), credentials, options)?;
         // `next_after` sets the hedge delay: how long to wait for one endpoint before also trying the next.
         Ok(RemoteClient { client: remote.client.next_after(self.next_after), ..remote })
     }
@@ -98,26 +99,21 @@ impl EndpointArgs {
         if !self.endpoint.is_empty() {
             return &self.endpoint;
         }
-        self.credentials.endpoints_from_file.get().map_or(&[], Vec::as_slice)
+        self.credentials.listed_endpoints()
     }
 
-    /// Returns whether the clients that were built so far trust a CA file instead of the system's certificates.
+    /// Returns whether the clients trust a CA file instead of the system's certificates.
     pub(crate) fn has_own_ca(&self) -> bool {
-        self.credentials.has_own_ca.get().is_some()
+        self.credentials.load().is_ok_and(|credentials| credentials.ca_pem().is_some())
     }
 
     /// Returns a separate client for each endpoint.
     pub(crate) fn connect_each(&self) -> Result<Vec<RemoteClient>, CliError> {
-        let options = self.credentials.add_credentials(no_retry_options())?;
-        let certificate = self.credentials.read_certificate()?;
+        let credentials = self.credentials.load()?;
         if self.addresses().is_empty() {
-            return Ok(vec![RemoteClient::local(options)?.with_certificate(certificate)]);
+            return Ok(vec![RemoteClient::local(credentials, no_retry_options())?]);
         }
-        let connect_one = |endpoint: &String| {
-            Ok(RemoteClient::new(std::slice::from_ref(endpoint), options.clone())?
-                .with_certificate(certificate.clone()))
-        };
-        self.addresses().iter().filter(|endpoint| !endpoint.trim().is_empty()).map(connect_one).collect()
+        self.names().map(|address| RemoteClient::at(address, credentials, no_retry_options())).collect()
     }
 
     /// Asks all endpoints for their view of the cluster, and returns each address with its result.
@@ -199,23 +195,23 @@ impl EndpointArgs {
     }
 
     /// Probes the endpoints in order, and returns the one that [`Rank`] prefers, with the response to its probe. If
-    /// every probe fails, returns the last error.
+    /// every probe fails, the error has each one's cause.
     async fn connect_to_best<T>(
         &self,
         probe: impl AsyncFn(&RemoteClient) -> Result<(Rank, T), CliError>,
     ) -> Result<(RemoteClient, T), CliError> {
         let mut acceptable = None;
         let mut last_resort = None;
-        let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
-        for remote in self.connect_each()? {
+        let mut errors = Vec::new();
+        for (remote, name) in self.connect_each()?.into_iter().zip(self.names()) {
             match probe(&remote).await {
                 Ok((Rank::Ideal, response)) => return Ok((remote, response)),
                 Ok((Rank::Acceptable, response)) => acceptable = acceptable.or(Some((remote, response))),
                 Ok((Rank::LastResort, response)) => last_resort = Some((remote, response)),
-                Err(error) => last_error = error,
+                Err(error) => errors.push((name, error)),
             }
         }
-        acceptable.or(last_resort).ok_or(last_error)
+        acceptable.or(last_resort).ok_or_else(|| combine_errors(errors))
     }
 
     /// Like `connect_to_best`, but ranks each node by its view of the cluster.
@@ -290,6 +286,19 @@ impl EndpointArgs {
     }
 }
 
+/// Returns the error of a command that has failed at each of these endpoints.
+fn combine_errors(mut errors: Vec<(&str, CliError)>) -> CliError {
+    if errors.len() < 2 {
+        let no_endpoint = || CliError::Refused("no --endpoint was given".to_owned());
+        return errors.pop().map_or_else(no_endpoint, |(_, error)| error);
+    }
+    let describe = |(name, error): &(&str, CliError)| {
+        let message = error.message().unwrap_or_default();
+        if message.contains(name) { message } else { format!("{}: {message}", sanitize(name)) }
+    };
+    CliError::Failed(join_causes(errors.iter().map(describe)))
+}
+
 /// Returns whether `name_or_id` identifies the node that sent `view`.
 fn is_responding_node(view: &ClusterView, name_or_id: &str) -> bool {
     let (node, members) = (&view.node, view.members.iter().map(|member| (member.id, member.name.as_str())));
@@ -355,14 +364,13 @@ fn timeout_options(timeout: Duration) -> ClientOptions {
     ClientOptions { connect_time_max: timeout, request_time_max: timeout, ..no_retry_options() }
 }
 
-/// A client, plus the options needed to connect to other nodes of the same cluster.
+/// A client, plus the credentials needed to connect to other nodes of the same cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct RemoteClient {
     /// The underlying client. Callers can convert a read error with `?`. They should convert a write error
     /// with [`command::explain::explain_write_error`], which warns that the write may have been applied.
     pub(crate) client: Client,
-    options: ClientOptions,
-    certificate: Option<ClientCertificate>,
+    credentials: Credentials,
 }
 
 fn warn_of_degraded_write() {
@@ -375,50 +383,47 @@ fn warn_of_degraded_write() {
 }
 
 impl RemoteClient {
-    fn new(endpoints: &[String], options: ClientOptions) -> Result<Self, CliError> {
-        let endpoints =
-            endpoints.iter().map(|endpoint| endpoint.trim()).filter(|endpoint| !endpoint.is_empty());
-        let client = Client::with(endpoints, options.clone()).map_err(explain_client_setup)?;
-        Ok(Self { client: client.on_degraded_write(warn_of_degraded_write), options, certificate: None })
+    /// Without `endpoints`, the client uses and follows those of the access file.
+    fn new(
+        endpoints: Option<&[String]>,
+        credentials: &Credentials,
+        options: ClientOptions,
+    ) -> Result<Self, CliError> {
+        let client =
+            Client::with_credentials(endpoints, credentials, options).map_err(explain_client_setup)?;
+        Ok(Self {
+            client: client.on_degraded_write(warn_of_degraded_write),
+            credentials: credentials.clone(),
+        })
     }
 
-    fn with_certificate(mut self, certificate: Option<ClientCertificate>) -> Self {
-        if let Some(certificate) = &certificate {
-            self.client = self.client.with_certificate(certificate);
-        }
-        Self { certificate, ..self }
+    fn at(address: &str, credentials: &Credentials, options: ClientOptions) -> Result<Self, CliError> {
+        Self::new(Some(&[address.trim().to_owned()]), credentials, options)
     }
 
     /// Returns the contents of the CA file, or `None` if the client trusts the system's certificates.
-    pub(crate) fn ca_pem(&self) -> Option<&[u8]> {
-        self.options.authorities.as_deref()
+    pub(crate) fn ca_pem(&self) -> Option<Vec<u8>> {
+        self.credentials.ca_pem().map(String::into_bytes)
     }
 
-    /// Returns a client for the node on this machine.
-    fn local(options: ClientOptions) -> Result<Self, CliError> {
+    /// Returns a client for the node on this machine, which trusts that node's own certificate.
+    fn local(credentials: &Credentials, options: ClientOptions) -> Result<Self, CliError> {
         let LocalNode { endpoint, certificate } = discover_local_node()?;
-        let Some(certificate) = certificate else { return Self::new(&[endpoint], options) };
-        // `of_node` creates a client that trusts this node's own certificate.
-        let client = Client::of_node(&endpoint, &certificate, options.clone());
-        Ok(Self {
-            client: client.map_err(|error| CliError::Refused(error.to_string()))?,
-            options,
-            certificate: None,
-        })
+        // If the certificate file is unreadable, the client verifies the node against the trusted CAs, as it
+        // does for a remote node.
+        let pinned = certificate.and_then(|path| credentials.pinned_to(&path).ok());
+        let local = Self::at(&endpoint, pinned.as_ref().unwrap_or(credentials), options)?;
+        Ok(Self { credentials: credentials.clone(), ..local })
     }
 
     /// Returns a client for another node of the same cluster, using the same credentials.
     pub(crate) fn connect_to_peer(&self, address: &str, timeout: Duration) -> Result<Self, CliError> {
-        let ClientOptions { token: access_token, authorities: ca_certificates, .. } = self.options.clone();
         // If the user chose HTTPS and the peer uses plain HTTP, omit the access token. It would otherwise
         // be sent unencrypted.
-        let access_token =
-            access_token.filter(|_| !self.client.is_secure() || address.starts_with("https://"));
-        Self::new(
-            &[address.to_owned()],
-            ClientOptions { token: access_token, authorities: ca_certificates, ..timeout_options(timeout) },
-        )
-        .map(|peer| peer.with_certificate(self.certificate.clone()))
+        if self.client.is_secure() && !address.starts_with("https://") {
+            return Self::at(address, &self.credentials.without_token(), timeout_options(timeout));
+        }
+        Self::at(address, &self.credentials, timeout_options(timeout))
     }
 
     /// Returns a client for `member`, after checking that its advertised address leads to it.
@@ -448,7 +453,7 @@ impl RemoteClient {
 
     /// Returns a client without credentials for the node at `address` (`host:port`).
     pub(crate) fn anonymous(address: &str, timeout: Duration) -> Result<Self, CliError> {
-        Self::new(&[address.to_owned()], timeout_options(timeout))
+        Self::at(address, &Credentials::default(), timeout_options(timeout))
     }
 
     /// Returns an error with the node's reason if the node is not ready.
@@ -480,10 +485,10 @@ impl RemoteClient {
 /// The environment variable that holds the path of the settings file.
 const CONFIG_VARIABLE: &str = "MANGROVE_CONFIG";
 
-/// The URL of the local node, and its certificate if it serves HTTPS.
+/// The URL of the local node, and the file with its certificate if it serves HTTPS.
 struct LocalNode {
     endpoint: String,
-    certificate: Option<Vec<u8>>,
+    certificate: Option<PathBuf>,
 }
 
 /// Finds the node that commands use when `--endpoint` is not given. Its address comes from the environment,
@@ -496,12 +501,7 @@ fn discover_local_node() -> Result<LocalNode, CliError> {
     let settings = settings::load_http_settings(std::env::vars_os(), config.as_deref());
     let settings =
         settings.map_err(|error| CliError::Refused(format!("{error}; or specify a node with --endpoint")))?;
-    Ok(LocalNode {
-        endpoint: local_endpoint(&settings),
-        // If the certificate file is unreadable, the client verifies the node against the trusted CAs, as it
-        // does for a remote node.
-        certificate: settings.http_cert.and_then(|path| read_small_file(&path).ok()),
-    })
+    Ok(LocalNode { endpoint: local_endpoint(&settings), certificate: settings.http_cert })
 }
 
 fn local_endpoint(settings: &Settings) -> String {
@@ -514,8 +514,6 @@ fn local_endpoint(settings: &Settings) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
-
     use super::*;
 
     #[tokio::test]

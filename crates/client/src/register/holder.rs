@@ -78,6 +78,16 @@ impl Holder {
         Ok(())
     }
 
+    /// Returns the error with which to report a rejection of `value`, which another attempt may have stored.
+    pub fn qualify_rejection(&self, client: &Client, value: &Bytes, rejection: Error) -> Error {
+        match client.endpoint_in_use() {
+            Ok(endpoint) if self.unconfirmed.contains_key(value) => {
+                rejection.after_unconfirmed_attempt(endpoint)
+            }
+            _ => rejection,
+        }
+    }
+
     pub async fn remove(mut self, client: &Client) -> Result<(), Error> {
         if let Some(mut stored) = self.stored.take() {
             if self.shared_at.is_some_and(|at| at.elapsed() < self.ttl) {

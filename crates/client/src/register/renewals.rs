@@ -64,7 +64,7 @@ impl Renewals {
         let error = match holder.store(first_client, &value).await {
             Ok(()) => None,
             Err(error) if options.starts_offline && is_outage(&error) => Some(error),
-            Err(error) => return Err(error),
+            Err(error) => return Err(holder.qualify_rejection(&client, &value, error)),
         };
         let (status, receiver) = watch::channel(Status { error: None, renewed_at: started_at });
         let health = Health::new(format!("the registration of {key}"));
@@ -118,7 +118,9 @@ impl Renewals {
     async fn update(&mut self, value: Bytes) -> Result<(), Error> {
         let started_at = Instant::now();
         match self.holder.store(&self.client, &value).await {
-            Err(error) if !is_outage(&error) => return Err(error),
+            Err(error) if !is_outage(&error) => {
+                return Err(self.holder.qualify_rejection(&self.client, &value, error));
+            }
             result => self.record(started_at, result.err()),
         }
         self.value = value;
