@@ -11,7 +11,7 @@ use super::{SCOPE, assert_outside_scope, change_scope};
 use crate::followers::wait_readiness;
 use crate::support::{
     Api, Cluster, CommandOutput, Node, Response, WAIT_TIMEOUT, assert_fails, mangrove, operator_token,
-    parse_json, run, run_cli_with_token, start_with_access_tokens, wait_until,
+    parse_json, run, run_cli, run_cli_with_token, start_with_access_tokens, wait_until,
 };
 
 /// A member that requires tokens, and has the keys `flags/a` and `secrets/db`.
@@ -72,6 +72,9 @@ fn access_file_is_all_that_a_scoped_follower_needs() {
     let (member, follower) = (setup.cluster.api(0), setup.cluster.api(index));
     assert_eq!(follower.get_text("flags/a").as_deref(), Some("on"));
     assert_outside_scope(&follower.get("secrets/db"), "sites/oslo/");
+    let files = setup.cluster.temp_dir().join("files");
+    run_cli(follower, &["export", "--dir", files.to_str().unwrap(), "--prefix=flags/"]).expect_code(0);
+    assert_eq!(fs::read_to_string(files.join("a")).unwrap(), "on");
     assert_eq!(parse_json(&setup.operate("token list --json"))[0]["scope"], json!(["flags/", "sites/oslo/"]));
     assert!(setup.operate("token list").stdout_text().contains("only flags/, sites/oslo/"));
     assert!(fetch(member, &setup.operator, "/dashboard/tokens").text().contains("follow sites/oslo/"));
