@@ -18,6 +18,7 @@ mod import_restore;
 mod init;
 mod lock;
 mod repairs;
+mod restore_locks;
 mod scale_down;
 mod simulate;
 mod slow_readers;

@@ -129,6 +129,7 @@ async function submitUndo(form) {
       problems.push(...(result.problems ?? [result.detail]));
       restored += (result.restored ?? 0) + (result.deleted ?? 0);
       newer += result.newer ?? 0;
+      problems.push(...(result.locked_keys ?? []).map((name) => `${name} is a lock, and was left alone.`));
       start = result.next;
     } while (start);
   } catch {

@@ -41,6 +41,7 @@ pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Res
         timeout: parse_timeout(query)?,
         conditions,
         checks_locally: false,
+        spares_lock: headers.contains_key(crate::headers::IMPORT),
         trace,
         ..WriteOptions::default()
     })
