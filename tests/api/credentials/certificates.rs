@@ -39,7 +39,7 @@ OCMIXm8/fRWsvDtbtSk6ZmSp9BWBXjtZYw==
 
 /// Members that require tokens and client certificates. Their own certificate is from another CA than the clients'.
 pub struct Setup {
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     pub redis: SocketAddr,
     pub operator: String,
 }
@@ -75,7 +75,7 @@ impl Setup {
         setup
     }
 
-    fn start_node(&mut self, index: usize) {
+    pub(super) fn start_node(&mut self, index: usize) {
         let mut command = self.cluster.nodes[index].command();
         command.current_dir(self.cluster.temp_dir());
         self.cluster.nodes[index].start_with(command);
@@ -93,12 +93,12 @@ impl Setup {
         command
     }
 
-    fn cli(&self, certificate: Option<&str>, arguments: &[&str]) -> CommandOutput {
+    pub(super) fn cli(&self, certificate: Option<&str>, arguments: &[&str]) -> CommandOutput {
         self.run(&mut self.command(0, certificate, arguments))
     }
 
     #[track_caller]
-    fn wait_for_output(&self, index: usize, arguments: &[&str], expected: &str) {
+    pub(super) fn wait_for_output(&self, index: usize, arguments: &[&str], expected: &str) {
         wait_until(format!("{arguments:?} prints {expected:?}"), WAIT_TIMEOUT, || {
             let output = self.run(&mut self.command(index, Some("valid.pem"), arguments));
             let text = output.stdout_text() + &output.stderr;

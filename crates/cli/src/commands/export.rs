@@ -150,7 +150,7 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         }
     };
     let mut summary = tokio::select! {
-        summary = stream_export(&source, export, &prefix, &mut target, arguments.json) => summary?,
+        summary = write_export(&source, export, &prefix, (&path, &mut target), arguments.json) => summary?,
         () = stop_signal => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
     };
     let overwrite = true;
@@ -210,6 +210,30 @@ fn fail_if_incomplete(warning: Option<String>, consequence: &str) -> Result<(), 
 fn warn_about_unused_prefix(prefix: &[u8]) {
     if !prefix.is_empty() {
         output::print_stderr(&format!("warning: no key starts with {}", keys::percent_encode(prefix)));
+    }
+}
+
+/// A node ends an export when its token ends. If the token has been rotated, an export to a regular file starts again.
+async fn write_export(
+    source: &Source,
+    mut export: client::Export,
+    prefix: &[u8],
+    (path, target): (&Path, &mut OutputFile),
+    json: bool,
+) -> Result<ExportSummary, CliError> {
+    let client = &source.remote.client;
+    loop {
+        let token = client.authorization_header();
+        let result = stream_export(source, export, prefix, target, json).await;
+        let can_restart = result.is_err() && matches!(target, OutputFile::Atomic(..));
+        match token {
+            Some(token) if can_restart && client.replace_token(&token).await => {}
+            _ => return result,
+        }
+        output::print_stderr("the export was interrupted, and starts again with the new token");
+        *target =
+            OutputFile::open(path, OWNER_ONLY_MODE).map_err(|error| CliError::Failed(error.to_string()))?;
+        export = client.export(prefix).await?;
     }
 }
 
