@@ -23,6 +23,7 @@ mod scale_down;
 mod simulate;
 mod slow_readers;
 mod status;
+mod terminal;
 mod tools;
 mod upgrade_check;
 mod usage;

@@ -11,6 +11,8 @@ use unicode_width::UnicodeWidthStr;
 
 use super::error::CliError;
 pub use super::output_file::check_writable;
+pub use super::terminal::escape;
+use super::terminal::{control_sequence, filter, is_control};
 
 /// Formats text for an output stream, according to the stream's colour support and width.
 #[derive(Debug, Clone, Copy)]
@@ -45,7 +47,8 @@ impl Screen {
     /// Plain text with no colour or width limit, for pipes and tests.
     pub const PLAIN: Self = Self { is_terminal: false, use_colour: false, width: None };
 
-    /// Returns `text` in the given colour, or unchanged if colour is disabled.
+    /// Returns `text` in the given colour, or unchanged if colour is disabled. The result is only for [`print()`] and
+    /// [`print_stderr`].
     pub fn paint(self, colour: Colour, text: &str) -> String {
         if !self.use_colour {
             return text.to_owned();
@@ -57,7 +60,7 @@ impl Screen {
             Colour::Dim => "2",
             Colour::Bold => "1",
         };
-        format!("\u{1b}[{code}m{text}\u{1b}[0m")
+        format!("{}m{text}{}m", control_sequence(code), control_sequence("0"))
     }
 
     /// Formats a borderless table that ends with a newline. Columns that do not fit the terminal are printed
@@ -158,13 +161,16 @@ impl TableCell {
     }
 }
 
-/// Writes to stdout and flushes it.
+/// Writes to stdout and flushes it. A terminal gets no control characters: see [`filter`].
 pub fn print(bytes: impl AsRef<[u8]>) -> Result<(), CliError> {
-    let mut stdout = io::stdout().lock();
-    stdout
-        .write_all(bytes.as_ref())
-        .and_then(|()| stdout.flush())
+    write_filtered(&mut io::stdout().lock(), bytes.as_ref())
         .map_err(|error| CliError::from_output_error(&error))
+}
+
+/// All output of a command goes through this function, except that to regular files and progress bars.
+pub(crate) fn write_filtered(stream: &mut (impl Write + IsTerminal), bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(&filter(bytes, stream.is_terminal()))?;
+    stream.flush()
 }
 
 /// Writes one JSON document and a newline to stdout.
@@ -184,7 +190,7 @@ fn finish_json(text: serde_json::Result<String>) -> Result<String, CliError> {
 
 /// Writes a line to stderr. Write errors are ignored, because there is nowhere else to report them.
 pub fn print_stderr(text: &str) {
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    let _ = write_filtered(&mut io::stderr().lock(), format!("{text}\n").as_bytes());
 }
 
 /// Warns of a likely mistake, but only at a terminal, because a script may mean what it says.
@@ -208,7 +214,7 @@ pub fn confirm(assume_yes: bool, require_yes_without_terminal: bool, prompt: &st
             || CliError::Refused(format!("{prompt}: pass --yes to confirm, because stdin is not a terminal"));
         return if require_yes_without_terminal { Err(refusal()) } else { Ok(()) };
     }
-    let _ = write!(io::stderr().lock(), "{prompt}. Continue? [y/N] ");
+    let _ = write_filtered(&mut io::stderr().lock(), format!("{prompt}. Continue? [y/N] ").as_bytes());
     let mut answer = String::new();
     // A read error counts as "no".
     let _ = stdin.lock().take(ANSWER_BYTES_MAX).read_line(&mut answer);
@@ -245,37 +251,9 @@ fn wrap(text: &str, width: usize) -> String {
     lines.join("\n")
 }
 
-/// Returns whether a character controls the terminal, breaks the line, or reorders the text around it.
-fn is_control(character: char) -> bool {
-    character.is_control()
-        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
-
 /// Replaces control characters in untrusted text, because they could manipulate the terminal.
 pub fn sanitize(text: &str) -> String {
     text.chars().map(|character| if is_control(character) { '\u{fffd}' } else { character }).collect()
-}
-
-/// Formats a value as one printable line by escaping control characters and invalid UTF-8. Backslashes are
-/// not escaped, so that JSON values pass through unchanged.
-pub fn escape(value: &[u8]) -> String {
-    let mut line = String::with_capacity(value.len());
-    for chunk in value.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            match character {
-                '\n' => line.push_str(r"\n"),
-                '\r' => line.push_str(r"\r"),
-                '\t' => line.push_str(r"\t"),
-                _ if character.is_ascii_control() => {
-                    line.push_str(&format!(r"\x{:02x}", u32::from(character)))
-                }
-                _ if is_control(character) => line.push_str(&format!(r"\u{:04x}", u32::from(character))),
-                _ => line.push(character),
-            }
-        }
-        chunk.invalid().iter().for_each(|byte| line.push_str(&format!(r"\x{byte:02x}")));
-    }
-    line
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! place.
 
 use std::fs::{File, Metadata, OpenOptions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use files::Replacement;
 use thiserror::Error;
 
-use crate::output::{print_stderr, sanitize};
+use crate::output::{print_stderr, sanitize, write_filtered};
 
 /// The maximum number of symlinks to follow, which matches the limit in Linux.
 const SYMLINKS_MAX: usize = 40;
@@ -74,14 +74,11 @@ impl OutputFile {
         }
     }
 
-    /// Writes all of `bytes`.
+    /// Writes all of `bytes`. A terminal gets no control characters.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
-            Self::Stdout => {
-                let mut stdout = io::stdout().lock();
-                stdout.write_all(bytes).and_then(|()| stdout.flush())
-            }
-            Self::InPlace(file) => file.write_all(bytes),
+            Self::Stdout => write_filtered(&mut io::stdout().lock(), bytes),
+            Self::InPlace(file) => write_filtered(file, bytes),
             Self::Atomic(file) => file.write_all(bytes),
         }
     }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::output;
+use super::terminal::filter_for_stderr;
 
 /// The minimum interval between progress lines when stderr is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
@@ -71,7 +72,7 @@ fn progress_bar(label: &str, total: u64) -> ProgressBar {
     if let Ok(style) = ProgressStyle::with_template(template) {
         bar.set_style(style);
     }
-    bar.set_message(label.to_owned());
+    bar.set_message(filter_for_stderr(label));
     bar
 }
 
@@ -98,7 +99,7 @@ impl StatusLine {
     pub fn update(&mut self, done: u64, text: impl FnOnce() -> String) {
         if let Some(bar) = &self.bar {
             bar.set_position(done);
-            bar.set_message(text());
+            bar.set_message(filter_for_stderr(&text()));
         } else if !self.is_quiet && self.last_printed.elapsed() >= STATUS_LINE_INTERVAL {
             self.last_printed = Instant::now();
             output::print_stderr(&text());

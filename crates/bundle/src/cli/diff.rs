@@ -82,11 +82,10 @@ fn render(Change { path, change, executable, diff, private }: &Change<'_>, scree
     let placeholder =
         if *private { "(private file; --show-private shows it)" } else { "(binary or large file)" };
     for line in diff.as_deref().unwrap_or(placeholder).split_terminator('\n') {
-        let line = line.split('\t').map(|part| escape(part.as_bytes())).collect::<Vec<_>>().join("\t");
         text += &match line.chars().next() {
-            Some('+') => screen.paint(Colour::Green, &line),
-            Some('-') => screen.paint(Colour::Red, &line),
-            _ => line,
+            Some('+') => screen.paint(Colour::Green, line),
+            Some('-') => screen.paint(Colour::Red, line),
+            _ => line.to_owned(),
         };
         text.push('\n');
     }

@@ -149,7 +149,7 @@ impl RepairProgress {
     fn update(&mut self, position: u64, text: String) {
         if let Some(bar) = &self.bar {
             bar.set_position(position);
-            bar.set_message(text);
+            bar.set_message(command::terminal::filter_for_stderr(&text));
         } else if !self.is_quiet && self.last_printed.elapsed() >= PROGRESS_LINE_INTERVAL {
             self.last_printed = Instant::now();
             output::print_stderr(&text);

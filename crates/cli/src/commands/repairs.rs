@@ -8,6 +8,7 @@ use client::{RepairSession, Repairs};
 use command::error::CliError;
 use command::explain;
 use command::output::{self, Colour, Screen, sanitize};
+use command::terminal::control_sequence;
 use jiff::Timestamp;
 
 use crate::endpoint::{EndpointArgs, RemoteClient};
@@ -18,8 +19,8 @@ use crate::views::repairs::{
 /// The refresh interval of `--watch`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The escape sequence that clears the screen and moves the cursor to the top left.
-const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
+/// The control sequences that clear the screen and move the cursor to the top left.
+const CLEAR_SCREEN: [&str; 2] = ["2J", "H"];
 
 /// Show the repair sessions of one node
 ///
@@ -54,7 +55,7 @@ pub(crate) async fn run(arguments: RepairsArgs) -> Result<(), CliError> {
 async fn watch_terminal(remote: &RemoteClient, screen: Screen, initial: Repairs) -> Result<(), CliError> {
     let mut text = render(screen, &initial);
     loop {
-        output::print(format!("{CLEAR_SCREEN}{text}"))?;
+        output::print(CLEAR_SCREEN.map(control_sequence).concat() + &text)?;
         tokio::time::sleep(POLL_INTERVAL).await;
         text = match remote.client.repairs().await {
             Ok(view) => render(screen, &view),

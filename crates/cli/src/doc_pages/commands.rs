@@ -28,6 +28,8 @@ const CONVENTIONS: &str = "
 
 - **Output.** Results go to stdout, everything else to stderr. On a terminal you see tables, colours and progress bars. In a
   pipe you get plain text. Programs should use `--json`. `NO_COLOR=1` turns colours off, `CLICOLOR_FORCE=1` keeps them in a pipe.
+- **Control characters.** A terminal gets an escape in place of invalid UTF-8, a bidirectional control, and any other control character
+  except newline and tab. JSON keeps its meaning. For the exact bytes of a value, use a pipe or a file.
 - **Keys.** Commands print keys percent-encoded, and accept them in the same form. Only `%` itself must be written as `%25`.
 - **Hyphens.** A key or value may begin with a hyphen: `mangrove put k -5`. If it looks like an option (`--word`), write `--` first:
   `mangrove put -- KEY \"$VALUE\"` stores whatever the variable holds. To pass such text to an option, use `=`: `--prefix=--word`.

@@ -7,6 +7,7 @@ mod serve;
 use std::process::ExitCode;
 
 use cli::NodeCommands;
+use command::terminal::filter_for_stderr;
 
 use crate::host::logging;
 
@@ -19,7 +20,7 @@ pub fn run() -> ExitCode {
         prepare_small_daemon: serve::prepare_small_daemon,
     });
     if let Some(message) = result.as_ref().err().and_then(|error| error.message()) {
-        logging::print_final_line(&format!("mangrove: {message}"));
+        logging::print_final_line(&filter_for_stderr(&format!("mangrove: {message}")));
     }
     logging::flush();
     result.map_or_else(|error| ExitCode::from(error.exit_code()), |()| ExitCode::SUCCESS)

@@ -6,6 +6,7 @@ use client::AgreementView;
 use command::error::CliError;
 use command::output::{self, Colour, Screen, TableCell, sanitize};
 use command::signals::StopSignals;
+use command::terminal::control_sequence;
 use jiff::Timestamp;
 
 use super::fetch::Nodes;
@@ -17,15 +18,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest cluster for which `--watch` displays the table of member pairs.
 const MATRIX_MEMBERS_MAX: usize = 12;
 
-/// The escape sequences that switch to the alternate screen and hide the cursor. `LEAVE_ALTERNATE_SCREEN`
+/// The control sequences that switch to the alternate screen and hide the cursor. `LEAVE_ALTERNATE_SCREEN`
 /// undoes both.
-const ENTER_ALTERNATE_SCREEN: &str = "\u{1b}[?1049h\u{1b}[?25l";
-const LEAVE_ALTERNATE_SCREEN: &str = "\u{1b}[?25h\u{1b}[?1049l";
+const ENTER_ALTERNATE_SCREEN: [&str; 2] = ["?1049h", "?25l"];
+const LEAVE_ALTERNATE_SCREEN: [&str; 2] = ["?25h", "?1049l"];
 /// A redraw moves the cursor to the top, overwrites the old text and erases what is left of it. Clearing the
 /// screen first would flicker.
-const CURSOR_HOME: &str = "\u{1b}[H";
-const CLEAR_AND_END_LINE: &str = "\u{1b}[K\n";
-const CLEAR_TO_SCREEN_END: &str = "\u{1b}[J";
+const CURSOR_HOME: &str = "H";
+const CLEAR_TO_LINE_END: &str = "K";
+const CLEAR_TO_SCREEN_END: &str = "J";
 
 /// Runs `status --watch`. Redraws the screen on a terminal, and otherwise prints one line of text or JSON per
 /// change.
@@ -36,12 +37,12 @@ pub(super) async fn watch(nodes: Nodes<'_>, screen: Screen, json: bool) -> Resul
         return print_changes_as_lines(nodes, json).await;
     }
     let mut signals = StopSignals::listen().map_err(|error| CliError::Failed(error.to_string()))?;
-    output::print(ENTER_ALTERNATE_SCREEN)?;
+    output::print(ENTER_ALTERNATE_SCREEN.map(control_sequence).concat())?;
     let result = tokio::select! {
         () = signals.next() => Ok(()),
         result = redraw_continuously(nodes, screen) => result,
     };
-    output::print(LEAVE_ALTERNATE_SCREEN)?;
+    output::print(LEAVE_ALTERNATE_SCREEN.map(control_sequence).concat())?;
     result
 }
 
@@ -54,8 +55,8 @@ async fn redraw_continuously(nodes: Nodes<'_>, screen: Screen) -> Result<(), Cli
         let now = Timestamp::now();
         let footer =
             screen.paint(Colour::Dim, &format!("{now:.0}, updated every second; press Ctrl-C to stop"));
-        let text = format!("{text}\n{footer}").replace('\n', CLEAR_AND_END_LINE);
-        output::print(format!("{CURSOR_HOME}{text}{CLEAR_TO_SCREEN_END}"))?;
+        let text = format!("{text}\n{footer}").replace('\n', &(control_sequence(CLEAR_TO_LINE_END) + "\n"));
+        output::print(control_sequence(CURSOR_HOME) + &text + &control_sequence(CLEAR_TO_SCREEN_END))?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
