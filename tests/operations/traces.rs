@@ -275,6 +275,10 @@ fn hung_collector_gets_the_headers_and_delays_neither_requests_nor_shutdown() {
     let mut cluster = Cluster::new(1, &["--otlp-endpoint", &endpoint]);
     let mut command = cluster.nodes[0].command();
     command.env("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20abc");
+    // An empty variable counts as unset.
+    for name in ["HEADERS", "ENDPOINT", "TIMEOUT", "COMPRESSION", "PROTOCOL"] {
+        command.env(format!("OTEL_EXPORTER_OTLP_TRACES_{name}"), "");
+    }
     cluster.nodes[0].start_with(command);
     cluster.nodes[0].wait_ready();
     cluster.api(0).put("k", "0");
@@ -310,7 +314,7 @@ fn resource_attributes_are_decoded_and_overridden_by_service_name_variable() {
     for (variables, service) in [
         (&[attributes_var][..], "orders"),
         (&[attributes_var, ("OTEL_SERVICE_NAME", "billing")], "billing"),
-        (&[("OTEL_RESOURCE_ATTRIBUTES", "team=a%2Cb")], "mangrove"),
+        (&[("OTEL_RESOURCE_ATTRIBUTES", "team=a%2Cb"), ("OTEL_SERVICE_NAME", "")], "mangrove"),
     ] {
         let collector = Collector::with_responder(|_| StatusCode::OK.into_response());
         let cluster = collector.start_node(variables);

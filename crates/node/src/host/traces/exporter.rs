@@ -3,6 +3,7 @@
 //! The exporter runs on its own thread, so a failing collector only causes spans to be lost and does not affect
 //! the node.
 
+use std::collections::HashMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -63,13 +64,13 @@ pub fn start_exporter(
     // `Http::outside` creates a client for a server that is not part of the cluster.
     let http = Http::outside(&collector, EXPORT_TIMEOUT).map_err(|error| invalid_endpoint(&error))?;
     let client = CollectorClient::new(http);
-    // The builder reads `OTEL_EXPORTER_OTLP_HEADERS`.
     let mut otlp = opentelemetry_otlp::SpanExporter::builder()
         .with_http()
         .with_shared_http_client(client.clone())
         .with_protocol(Protocol::HttpBinary)
         .with_endpoint(&endpoint)
         .with_timeout(EXPORT_TIMEOUT)
+        .with_headers(general_headers())
         .build()
         .map_err(|error| invalid_endpoint(&error))?;
     otlp.set_resource(&describe_node(node_name));
@@ -92,6 +93,23 @@ pub fn start_exporter(
     Ok(Some((Arc::clone(&tracer), ExporterHandle(tracer))))
 }
 
+/// Returns an environment variable. An empty one counts as unset, as the OpenTelemetry specification requires.
+fn read_variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.trim().is_empty())
+}
+
+/// Returns the headers in `OTEL_EXPORTER_OTLP_HEADERS`, still percent-encoded, unless the variable for traces replaces
+/// them. The builder reads both variables too, but lets an empty one hide the other.
+fn general_headers() -> HashMap<String, String> {
+    if read_variable("OTEL_EXPORTER_OTLP_TRACES_HEADERS").is_some() {
+        return HashMap::new();
+    }
+    let list = read_variable("OTEL_EXPORTER_OTLP_HEADERS").unwrap_or_default();
+    let pairs = list.split(',').filter_map(|pair| pair.split_once('='));
+    let headers = pairs.map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()));
+    headers.filter(|(_, value)| !value.is_empty()).collect()
+}
+
 /// Returns the node's resource attributes. `OTEL_RESOURCE_ATTRIBUTES` overrides the defaults, and
 /// `OTEL_SERVICE_NAME` overrides both.
 fn describe_node(node_name: &str) -> Resource {
@@ -104,9 +122,7 @@ fn describe_node(node_name: &str) -> Resource {
     for (name, value) in &EnvResourceDetector::new().detect() {
         resource = resource.with_attribute(KeyValue::new(decode(name.as_str()), decode(&value.as_str())));
     }
-    if let Ok(name) = std::env::var("OTEL_SERVICE_NAME")
-        && !name.is_empty()
-    {
+    if let Some(name) = read_variable("OTEL_SERVICE_NAME") {
         resource = resource.with_service_name(name);
     }
     resource.build()
