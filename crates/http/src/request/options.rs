@@ -170,14 +170,30 @@ pub(crate) fn parse_etags(headers: &HeaderMap, name: &HeaderName) -> Result<Opti
     let lines: Option<Vec<&str>> = headers.get_all(name).iter().map(|line| line.to_str().ok()).collect();
     match lines {
         Some(lines) if lines.is_empty() => Ok(None),
-        lines => lines.and_then(|lines| lines.join(",").parse().ok()).map(Some).ok_or_else(|| {
-            let detail = format!(
-                "{name} must be '*' or a comma-separated list of entity tags in double quotes. Send the \
+        lines => lines
+            .and_then(|lines| lines.join(",").parse().ok())
+            .map(without_encodings)
+            .map(Some)
+            .ok_or_else(|| {
+                let detail = format!(
+                    "{name} must be '*' or a comma-separated list of entity tags in double quotes. Send the \
                  ETag of a GET unchanged."
-            );
-            Problem::new(ProblemKind::BadHeader, detail)
-        }),
+                );
+                Problem::new(ProblemKind::BadHeader, detail)
+            }),
     }
+}
+
+/// Drops the suffix that a proxy such as Caddy or Apache adds to a tag when it compresses a response, as in `TAG-gzip`.
+/// The node's own tags are hexadecimal.
+fn without_encoding(tag: &str) -> &str {
+    tag.split_once('-').map_or(tag, |(tag, _)| tag)
+}
+
+/// Applies [`without_encoding`] to each tag.
+pub(crate) fn without_encodings(tags: Tags) -> Tags {
+    let Tags::These(tags) = tags else { return tags };
+    Tags::These(tags.iter().map(|tag| without_encoding(tag).to_owned()).collect())
 }
 
 /// Drops the `W/` of weak tags. A proxy adds it when it compresses a response, but the tag still identifies one version
@@ -291,9 +307,8 @@ pub(crate) fn reject_partial_or_encoded_body(headers: &HeaderMap) -> Result<(), 
 
 /// Returns whether `If-None-Match` matches this version, meaning that the client already has it.
 pub(crate) fn matches_if_none_match(headers: &HeaderMap, etag: &HeaderValue) -> bool {
-    let lists = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|list| list.to_str().ok());
-    let mut tags = lists.flat_map(|list| list.split(',')).map(str::trim);
-    tags.any(|tag| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag).as_bytes() == etag.as_bytes())
+    let etag = etag.to_str().unwrap_or_default().trim_matches('"');
+    parse_etags(headers, &header::IF_NONE_MATCH).ok().flatten().is_some_and(|tags| tags.names(etag, true))
 }
 
 /// The units that a duration may use. Months and years are excluded, because users could easily mistake `M`

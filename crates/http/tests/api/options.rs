@@ -92,6 +92,24 @@ async fn write_accepts_a_tag_that_a_proxy_has_weakened() {
 }
 
 #[tokio::test]
+async fn conditions_ignore_the_encoding_that_a_proxy_has_added_to_a_tag() {
+    let api = TestApi::new();
+    api.put("/v1/kv/k", "v").await;
+    for (method, name, tag, status) in [
+        ("GET", "if-match", "\"e1-gzip\"", 200),
+        ("GET", "if-none-match", "\"e1-br\"", 304),
+        ("PUT", "if-none-match", "\"e1-gzip\"", 412),
+        ("PUT", "if-match", "W/\"e1-zstd\"", 204),
+        ("PUT", "if-match", "\"e1-gzip\"", 412),
+    ] {
+        assert_eq!(api.call(method, "/v1/kv/k", &[(name, tag)], "").await.status, status, "{method} {name}");
+    }
+    let batch = r#"{"operations": [{"op": "delete", "key": "k", "if_match": "e2-gzip"}]}"#;
+    let response = api.call("POST", "/v1/batch", &[("content-type", "application/json")], batch).await;
+    assert_eq!(response.json()["results"][0]["status"], 204);
+}
+
+#[tokio::test]
 async fn only_decided_writes_have_a_fence() {
     let api = TestApi::new();
     let fence = FENCE.to_string();

@@ -14,7 +14,7 @@ use super::{BatchFormat, OperationMeta, too_many_operations};
 use crate::handlers::update::{CONTEXT_TOKEN_REFUSAL, InvalidUpdate, Update};
 use crate::problem::{Problem, ProblemKind, bad_ttl};
 use crate::request::json::decode_body;
-use crate::request::options::{check_content_type, parse_duration, to_part};
+use crate::request::options::{check_content_type, parse_duration, to_part, without_encodings};
 
 const EXAMPLE_OPERATION: &str = "{\"op\": \"put\", \"key\": \"a\", \"text\": \"1\"}";
 
@@ -213,7 +213,7 @@ fn parse_write_options(
 ) -> Result<WriteOptions, Problem> {
     let parse_tags = |repr: Option<TagsRepr>, name: &str| {
         let tags = repr.map(|repr| repr.into_tags().ok_or_else(|| field_error(invalid_tags_message(name))));
-        tags.transpose()
+        tags.transpose().map(|tags| tags.map(without_encodings))
     };
     let conditions = Preconditions {
         if_match: parse_tags(if_match, "if_match")?,
