@@ -17,6 +17,7 @@ mod quorum;
 mod routes;
 mod shares;
 mod types;
+mod unless_prefix;
 mod unread_siblings;
 mod watch;
 mod watch_renewals;

@@ -43,7 +43,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "access_tokens batch cluster discovery docs followers forwarded_redis history list metrics quotas reports roster transfer tree usage",
             "kv",
-            "update watch",
+            "unless_prefix update watch",
             "forward",
         ],
     ),

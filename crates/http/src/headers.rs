@@ -18,6 +18,9 @@ pub(crate) const DEGRADED: HeaderName = HeaderName::from_static("mangrove-degrad
 /// `Mangrove-Fence`: the fencing token of a conditional write that a majority has decided, in decimal.
 pub(crate) const FENCE: HeaderName = HeaderName::from_static("mangrove-fence");
 
+/// `Mangrove-Unless-Prefix`: a PUT is refused while the member's copy has a key with this prefix.
+pub(crate) const UNLESS_PREFIX: HeaderName = HeaderName::from_static("mangrove-unless-prefix");
+
 /// `Mangrove-Type`: `counter`, `hash` or `set`. A plain value has no such header.
 pub(crate) const TYPE: HeaderName = HeaderName::from_static("mangrove-type");
 /// `Mangrove-Expires`: the expiry time of the returned value, if it has one.

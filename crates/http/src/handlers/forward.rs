@@ -20,7 +20,9 @@ use service::{
     Resource, Service, ServiceError,
 };
 
-use crate::headers::{CLUSTER, CONSISTENCY, CONTEXT, HOPS, IMPORT, TRACE_PARENT, list_header_items};
+use crate::headers::{
+    CLUSTER, CONSISTENCY, CONTEXT, HOPS, IMPORT, TRACE_PARENT, UNLESS_PREFIX, list_header_items,
+};
 use crate::problem::{Problem, ProblemKind};
 use crate::request::access::extract_access_token;
 use crate::request::extensions::AdmittedRequest;
@@ -37,11 +39,12 @@ const MAJORITY: HeaderName = HeaderName::from_static(service::MAJORITY_HEADER);
 const DOT: HeaderName = HeaderName::from_static("mangrove-dot");
 
 /// The request headers that are forwarded unchanged.
-const REQUEST_HEADERS: [HeaderName; 9] = [
+const REQUEST_HEADERS: [HeaderName; 10] = [
     CONSISTENCY,
     IMPORT,
     header::IF_MATCH,
     header::IF_NONE_MATCH,
+    UNLESS_PREFIX,
     CONTEXT,
     header::CONTENT_TYPE,
     header::ACCEPT,

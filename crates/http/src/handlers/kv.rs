@@ -22,9 +22,10 @@ use service::{
 };
 
 use crate::handlers::forward::Forwarding;
+use crate::handlers::unless_prefix;
 use crate::handlers::update::{self, Update};
 use crate::handlers::watch::{self, LongPoll};
-use crate::headers::{CONTEXT, EXPIRES, SIBLINGS, TYPE, timestamp_header};
+use crate::headers::{CONTEXT, EXPIRES, SIBLINGS, TYPE, UNLESS_PREFIX, timestamp_header};
 use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found, read_precondition_failed};
 use crate::request::accept::{self, with_vary_accept};
 use crate::request::access::AuthRequirement;
@@ -63,6 +64,9 @@ pub(crate) async fn put<S: Service>(
     }
     let part = options::parse_part(&mut query)?;
     let (value, _memory_reservation) = app.read_value(&mut body).await?;
+    if let Some(prefix) = request_headers.get(UNLESS_PREFIX) {
+        Box::pin(unless_prefix::check(&app.service, &access, prefix)).await?;
+    }
     if let Some(part) = part {
         let update = Update::put_part(part, value.clone(), ttl.is_some() || add_as_sibling);
         return Box::pin(update::respond(&app, &access, key, update, options, (&parts, value))).await;
@@ -395,6 +399,7 @@ pub(crate) mod spec {
             .parameters([
                 params::context_token_header("The context token of the siblings to replace."),
                 params::content_type_header(),
+                params::unless_prefix_header(),
             ])
             .request_body(
                 "The value, from 0 bytes up to the node's limit (1 MiB by default).",

@@ -23,6 +23,7 @@ pub(crate) mod reports;
 pub(crate) mod roster;
 pub(crate) mod transfer;
 pub(crate) mod tree;
+mod unless_prefix;
 pub(crate) mod update;
 pub(crate) mod usage;
 pub(crate) mod watch;

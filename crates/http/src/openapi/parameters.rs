@@ -224,6 +224,14 @@ pub(crate) fn write_conditions() -> [Parameter; 2] {
     ]
 }
 
+pub(crate) fn unless_prefix_header() -> Parameter {
+    header(
+        "Mangrove-Unless-Prefix",
+        string(),
+        "Write only if the member's own copy has no key with this percent-encoded prefix. No majority decides this.",
+    )
+}
+
 pub(crate) fn if_none_match_for_read() -> Parameter {
     header(
         "If-None-Match",
