@@ -3,19 +3,26 @@
 mod error;
 mod lease;
 mod options;
+mod queue;
 mod renewals;
+mod requests;
+mod waiter;
 
+use std::future::pending;
 use std::time::{Duration, Instant};
 
+use futures_util::future::OptionFuture;
 use model::Key;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::sleep_until;
 
 pub use self::error::LockError;
-use self::lease::Lease;
+use self::lease::runtime_has_ended;
 pub use self::options::LockOptions;
+use self::queue::Place;
 use self::renewals::Status;
+use self::waiter::{Claim, Waiter};
 use crate::client::Client;
 use crate::error::Error;
 
@@ -35,12 +42,13 @@ pub struct Lock {
 }
 
 impl Client {
-    /// Waits until the key is free and a majority of the members is available, and takes the lock. If the program dies,
-    /// the lock expires after `ttl`, which must be from 1 s to 24 h. The access token must be able to read and write the key.
+    /// Waits until the earlier waiters have had their turn, the key is free and a majority of the members is available, and
+    /// takes the lock. If the program dies, the lock expires after `ttl`, which must be from 1 s to 24 h. The access token
+    /// must be able to read and write the key.
     ///
     /// # Errors
-    /// Fails if a node rejects a request, or if the cluster does not decide conditions. If this call fails or is
-    /// cancelled, a request that it has sent may still block the key for one TTL.
+    /// Fails if a node rejects a request, or if the cluster does not decide conditions. A call that fails deletes what it has
+    /// stored, and a cancelled one does so in the background. During an outage, that may still block the key for one TTL.
     pub async fn lock(&self, key: &Key, ttl: Duration) -> Result<Lock, LockError> {
         self.lock_with(key, LockOptions::new(ttl)).await
     }
@@ -63,15 +71,41 @@ impl Client {
         options: LockOptions,
         should_wait: impl FnMut(&LockError) -> bool,
     ) -> Result<Lock, LockError> {
+        self.lock_until(key, options, should_wait, pending()).await
+    }
+
+    /// Like [`Client::lock_while`], but ends the wait when `stop` completes. Unlike a cancellation, this deletes the waiter's
+    /// keys before it returns, so the program can exit next.
+    ///
+    /// # Errors
+    /// Also returns [`LockError::Stopped`].
+    pub async fn lock_until(
+        &self,
+        key: &Key,
+        options: LockOptions,
+        should_wait: impl FnMut(&LockError) -> bool,
+        stop: impl Future<Output = ()>,
+    ) -> Result<Lock, LockError> {
         if !(LockOptions::TTL_MIN..=LockOptions::TTL_MAX).contains(&options.ttl) {
             let reason = "the TTL of a lock must be from 1 s to 24 h".to_owned();
             return Err(Error::BadRequest { reason }.into());
         }
-        let mut lease = Lease::new(self, key, &options);
-        let grant = lease.acquire(options.wait_max, should_wait).await?;
+        let mut claim = Claim::default();
+        let waiter = Waiter::new(self, key, &options, &mut claim);
+        let result = tokio::select! {
+            biased;
+            () = stop => Err(LockError::Stopped),
+            result = waiter.acquire(options.wait_max.unwrap_or(Duration::MAX), should_wait) => result,
+        };
+        if result.is_err() {
+            claim.withdraw().await;
+        }
+        let grant = result?;
+        let lease = claim.lease.take().ok_or(LockError::Stopped)?;
+        let leave = OptionFuture::from(claim.place.take().map(Place::leave));
         let (sender, status) = watch::channel(Status::new(options.ttl, grant.sent_at));
         let (in_use, released) = oneshot::channel();
-        let task = tokio::spawn(renewals::run(lease, sender, released));
+        let task = tokio::spawn(async { tokio::join!(renewals::run(lease, sender, released), leave).0 });
         Ok(Lock { fence: grant.fence, status, in_use, task })
     }
 }
@@ -118,9 +152,7 @@ impl Lock {
     pub async fn release(self) -> Result<(), LockError> {
         let held = self.check();
         drop(self.in_use);
-        let released = self.task.await.unwrap_or_else(|_| {
-            Err(Error::BadRequest { reason: "the runtime of the lock has shut down".to_owned() }.into())
-        });
+        let released = self.task.await.unwrap_or_else(|_| Err(runtime_has_ended().into()));
         held.and(released)
     }
 }

@@ -45,6 +45,7 @@ fn futures_are_send() {
     assert_send(Client::list(any(), any(), any(), any()));
     assert_send(Client::lock(any(), any(), any()));
     assert_send(Client::lock_with(any(), any(), any()));
+    assert_send(Client::lock_until(any(), any(), any(), |_| true, std::future::pending()));
     assert_send(Client::long_poll(any(), any(), any(), any()));
     assert_send(Client::make_token(any(), any(), any()));
     assert_send(Client::mirror(any(), any::<Bytes>()));

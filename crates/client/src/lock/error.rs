@@ -2,6 +2,8 @@
 
 use crate::error::Error;
 
+const HOLDER_CHARS_MAX: usize = 200;
+
 /// The reason why a lock was not obtained, was lost, or was not released.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
@@ -24,7 +26,21 @@ pub enum LockError {
     /// The lock is lost, because its key no longer has this holder's value. Another program may already have the lock.
     #[error("the key was deleted or overwritten, or has expired early")]
     Replaced,
+    /// The program has ended its wait.
+    #[error("the wait was stopped")]
+    Stopped,
     /// A request has failed.
     #[error(transparent)]
     Request(#[from] Error),
+}
+
+impl LockError {
+    pub(super) fn held_by(value: &[u8]) -> Self {
+        Self::Held { holder: String::from_utf8_lossy(value).chars().take(HOLDER_CHARS_MAX).collect() }
+    }
+
+    /// Returns the error for a lock that is between two holders.
+    pub(super) fn held_in_turn() -> Self {
+        Self::Held { holder: "other programs in turn".to_owned() }
+    }
 }

@@ -1,4 +1,4 @@
-//! The requests that take, renew and release a lock.
+//! The writes that take, renew and release a key.
 //!
 //! Every write has a condition, and the value is unique to the holder. A renewal or a release may go to several nodes, because
 //! it succeeds only once. After a write without a confirmation, a linearizable read shows whose value the key has.
@@ -6,51 +6,42 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use hyper::Method;
 use model::{HowMany, Key, Tags};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::error::LockError;
-use super::options::LockOptions;
+use super::requests::Requests;
 use crate::client::Client;
-use crate::endpoint::key_target;
+use crate::endpoint::{key_target, url_encode};
 use crate::error::Error;
-use crate::health::Health;
-use crate::kv::{DeleteOptions, PutOptions, ReadOptions, Value};
-use crate::send::{PreparedRequest, is_outage};
+use crate::kv::{DeleteOptions, PutOptions};
+use crate::send::{BufferedResponse, PreparedRequest, is_outage};
 
-/// The upper bound of a request's timeout, which is otherwise a quarter of the TTL.
-const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(10);
-/// The lock has its own limit, so that its renewals do not queue behind the program's other requests.
-const CONNECTIONS_MAX: usize = 4;
-/// The number of writes in one attempt to take or release the lock.
+/// The number of writes in one attempt to take or release the key.
 const WRITES_MAX: usize = 3;
-/// A waiter asks the majority at least this often, because the node of its long poll may be cut off.
-const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The minimum times between the starts of a waiter's attempts. Each is randomly extended by up to 100%.
-const ATTEMPT_INTERVAL: Duration = Duration::from_millis(100);
-const OUTAGE_ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
-const HOLDER_CHARS_MAX: usize = 200;
 
-/// One program's claim to a lock.
-#[derive(Debug)]
+/// One program's claim to a key with a TTL, which is a lock or a waiter's ticket. Its methods may be cancelled at any time.
 pub(super) struct Lease {
-    client: Client,
+    requests: Requests,
     pub key: Key,
     ttl: Duration,
     value: Bytes,
     state: KeyState,
+    /// The write that creates the key. It outlives a cancellation, because a read could overtake it, and the value would
+    /// then stay.
+    creation: Option<JoinHandle<Result<BufferedResponse, Error>>>,
 }
 
-/// What the last response has shown of the key.
-#[derive(Debug)]
 enum KeyState {
-    Free,
+    /// The key does not have this holder's value.
+    Foreign,
     Own {
         etag: String,
     },
-    Taken(Value),
-    /// A write has had no confirmation, or the last response is out of date.
+    /// A write has had no confirmation.
     Unknown,
 }
 
@@ -62,60 +53,38 @@ pub(super) struct Grant {
 }
 
 impl Lease {
-    pub fn new(client: &Client, key: &Key, options: &LockOptions) -> Self {
-        let request_timeout = (options.ttl / 4).min(REQUEST_TIMEOUT_MAX);
-        // A request that meets a silent node must have time left for the others.
-        let hedge_delay = client.hedge_delay.min(request_timeout / 4);
-        let mut client = client.clone().next_after(hedge_delay).with_connections_max(CONNECTIONS_MAX);
-        client.request_timeout = request_timeout;
-        client.retry_timeout = Duration::ZERO;
-        let value = format!("{} {:032x}", options.holder, rand::random::<u128>()).into();
-        Self { client, key: key.clone(), ttl: options.ttl, value, state: KeyState::Free }
-    }
-
-    pub async fn acquire(
-        &mut self,
-        wait_max: Option<Duration>,
-        mut should_wait: impl FnMut(&LockError) -> bool,
-    ) -> Result<Grant, LockError> {
-        let first_started_at = Instant::now();
-        let mut health = Health::new(format!("the wait for the lock {}", self.key));
-        loop {
-            let started_at = Instant::now();
-            let error = match self.try_acquire().await {
-                Ok(grant) => return Ok(grant),
-                Err(error) => error,
-            };
-            let outage = match &error {
-                LockError::Held { .. } => None,
-                LockError::Request(cause) if is_transient(cause) => Some(cause),
-                _ => return Err(error),
-            };
-            let remaining = wait_max.unwrap_or(Duration::MAX).saturating_sub(first_started_at.elapsed());
-            if remaining.is_zero() || !should_wait(&error) {
-                return Err(error);
-            }
-            health.record(outage);
-            let interval = if outage.is_some() { OUTAGE_ATTEMPT_INTERVAL } else { ATTEMPT_INTERVAL };
-            let next_attempt_at = started_at + interval.mul_f64(rand::random_range(1.0..2.0));
-            let _ = timeout(remaining, self.wait_for_change(next_attempt_at)).await;
+    pub fn new(client: &Client, key: Key, ttl: Duration, value: Bytes) -> Self {
+        Self {
+            requests: Requests::new(client, ttl),
+            key,
+            ttl,
+            value,
+            state: KeyState::Foreign,
+            creation: None,
         }
     }
 
-    async fn try_acquire(&mut self) -> Result<Grant, LockError> {
+    /// Takes the key if it is free, or renews this holder's value. A free key is left alone while any key has the prefix
+    /// `queue`.
+    pub async fn acquire(&mut self, queue: Option<&[u8]>) -> Result<Grant, LockError> {
+        let mut other_value = self.refresh().await?;
         let mut writes = 0;
         loop {
-            self.refresh().await?;
-            if let KeyState::Taken(value) = &self.state {
-                let holder = String::from_utf8_lossy(&value.bytes).chars().take(HOLDER_CHARS_MAX).collect();
-                return Err(LockError::Held { holder });
+            if let Some(value) = other_value {
+                return Err(LockError::held_by(&value));
             }
             writes += 1;
             // If the read has found this holder's value, a renewal supplies the fencing token that was lost.
-            match self.write().await {
-                Err(LockError::Request(error)) if writes < WRITES_MAX && needs_read(&error) => {}
+            match self.write(queue).await {
+                Err(LockError::Request(error)) if writes < WRITES_MAX && needs_read(&error) => {
+                    other_value = self.read().await?;
+                    let is_free = other_value.is_none() && matches!(self.state, KeyState::Foreign);
+                    if is_free && error.is_failed_condition() {
+                        return Err(LockError::held_in_turn());
+                    }
+                }
                 Err(LockError::Request(error)) if error.is_failed_condition() => {
-                    return Err(LockError::Held { holder: "other programs in turn".to_owned() });
+                    return Err(LockError::held_in_turn());
                 }
                 Err(LockError::Unsupported) => {
                     // The value expires if this fails.
@@ -127,24 +96,15 @@ impl Lease {
         }
     }
 
-    /// Waits until the other holder's value has changed or expired, and at least until `earliest`.
-    async fn wait_for_change(&mut self, earliest: Instant) {
-        if let KeyState::Taken(value) = std::mem::replace(&mut self.state, KeyState::Unknown)
-            && self.client.long_poll(&self.key, Some(&value.etag), LONG_POLL_TIMEOUT).await.is_err()
-        {
-            sleep(OUTAGE_ATTEMPT_INTERVAL).await;
-        }
-        sleep_until(earliest).await;
-    }
-
     pub async fn renew(&mut self) -> Result<Grant, LockError> {
         self.refresh().await?;
         match self.state {
-            KeyState::Own { .. } => self.write().await,
+            KeyState::Own { .. } => self.write(None).await,
             _ => Err(LockError::Replaced),
         }
     }
 
+    /// Deletes this holder's value. It sends nothing if the key cannot have that value.
     pub async fn release(&mut self) -> Result<(), LockError> {
         let mut writes = 0;
         loop {
@@ -157,30 +117,76 @@ impl Lease {
         }
     }
 
-    /// Reads the key if its state is unknown.
-    async fn refresh(&mut self) -> Result<(), LockError> {
-        if !matches!(self.state, KeyState::Unknown) {
-            return Ok(());
+    /// Finds out whether the key has this holder's value, if that is unknown. Returns the other value that it has read.
+    async fn refresh(&mut self) -> Result<Option<Bytes>, LockError> {
+        if self.creation.is_some() {
+            // The state records the result, whose caller was cancelled.
+            let _ = self.finish_creation().await;
         }
-        let options = ReadOptions { r: HowMany::Linearizable, ..ReadOptions::default() };
-        let read = match self.within_timeout(self.client.get_with(&self.key, &options)).await {
+        if matches!(self.state, KeyState::Unknown) { self.read().await } else { Ok(None) }
+    }
+
+    /// Returns the key's value if it is another holder's.
+    async fn read(&mut self) -> Result<Option<Bytes>, LockError> {
+        let value = match self.requests.read(&self.key, HowMany::Linearizable).await {
             Err(Error::Problem(problem)) if problem.slug() == "bad-parameter" => {
                 return Err(LockError::Unsupported);
             }
             result => result?,
         };
-        self.state = match read.value {
-            None => KeyState::Free,
-            Some(value) if value.bytes == self.value => KeyState::Own { etag: value.etag },
-            Some(value) => KeyState::Taken(value),
-        };
-        Ok(())
+        match value {
+            Some(value) if value.bytes == self.value => {
+                self.state = KeyState::Own { etag: value.etag };
+                Ok(None)
+            }
+            value => {
+                self.state = KeyState::Foreign;
+                Ok(value.map(|value| value.bytes))
+            }
+        }
     }
 
     /// Renews this holder's value, or creates it.
-    async fn write(&mut self) -> Result<Grant, LockError> {
-        let if_match = self.take_own_tag();
-        // A creation that waits at a paused node would succeed again after the release.
+    async fn write(&mut self, queue: Option<&[u8]>) -> Result<Grant, LockError> {
+        let sent_at = Instant::now();
+        let response = match self.take_own_tag() {
+            Some(tag) => {
+                let response = self.requests.send(self.put_request(Some(tag))?).await?;
+                self.state = KeyState::Own { etag: response.etag()? };
+                response
+            }
+            None => self.create(queue).await?,
+        };
+        self.requests.record_write(sent_at.elapsed());
+        Ok(Grant { fence: response.fence().ok_or(LockError::Unsupported)?, sent_at })
+    }
+
+    /// Sends one request, because a copy that waits at a paused node would succeed again after the release.
+    async fn create(&mut self, queue: Option<&[u8]>) -> Result<BufferedResponse, Error> {
+        let mut request = self.put_request(None)?;
+        if let Some(prefix) = queue {
+            request = request.header("mangrove-unless-prefix", &url_encode(prefix))?;
+        }
+        let requests = self.requests.clone();
+        self.creation = Some(tokio::spawn(async move { requests.send(request).await }));
+        self.finish_creation().await
+    }
+
+    async fn finish_creation(&mut self) -> Result<BufferedResponse, Error> {
+        let result = OptionFuture::from(self.creation.as_mut()).await.and_then(Result::ok);
+        let result = result.unwrap_or_else(|| Err(runtime_has_ended()));
+        self.creation = None;
+        self.state = match &result {
+            Err(Error::Unreachable { sent: false, .. }) => KeyState::Foreign,
+            Err(Error::Problem(problem)) if problem.stored_nothing() => KeyState::Foreign,
+            _ => KeyState::Unknown,
+        };
+        let response = result?;
+        self.state = KeyState::Own { etag: response.etag()? };
+        Ok(response)
+    }
+
+    fn put_request(&self, if_match: Option<Tags>) -> Result<PreparedRequest, Error> {
         let is_repeatable = if_match.is_some();
         let options = PutOptions {
             content_type: Some("text/plain; charset=utf-8".to_owned()),
@@ -190,48 +196,30 @@ impl Lease {
             if_match,
             ..PutOptions::default()
         };
-        let request = PreparedRequest {
-            body: self.value.clone(),
-            is_repeatable,
-            ..options.apply_to(self.request(Method::PUT))?
-        };
-        let sent_at = Instant::now();
-        let response = self.within_timeout(self.client.send(request)).await?;
-        self.state = KeyState::Own { etag: response.etag()? };
-        Ok(Grant { fence: response.fence().ok_or(LockError::Unsupported)?, sent_at })
+        let request = options.apply_to(PreparedRequest::new(Method::PUT, key_target(&self.key)))?;
+        Ok(PreparedRequest { body: self.value.clone(), is_repeatable, ..request })
     }
 
     /// Deletes the key if it has this holder's value.
     async fn delete(&mut self) -> Result<(), Error> {
         let Some(tag) = self.take_own_tag() else { return Ok(()) };
         let options = DeleteOptions { w: HowMany::Quorum, if_match: Some(tag), ..DeleteOptions::default() };
-        let request = options.apply_to(self.request(Method::DELETE))?;
-        self.within_timeout(self.client.send(request)).await.map(drop)
+        let request = options.apply_to(PreparedRequest::new(Method::DELETE, key_target(&self.key)))?;
+        self.requests.send(PreparedRequest { is_repeatable: true, ..request }).await?;
+        self.state = KeyState::Foreign;
+        Ok(())
     }
 
-    /// Returns the condition for a write, during which the state is unknown. The write may then be cancelled at any time.
+    /// Returns the condition for a write of this holder's value, during which the state is unknown.
     fn take_own_tag(&mut self) -> Option<Tags> {
-        match std::mem::replace(&mut self.state, KeyState::Unknown) {
-            KeyState::Own { etag } => Some(Tags::These(vec![etag])),
-            _ => None,
-        }
-    }
-
-    fn request(&self, method: Method) -> PreparedRequest {
-        PreparedRequest { is_repeatable: true, ..PreparedRequest::new(method, key_target(&self.key)) }
-    }
-
-    /// Bounds a request across all endpoints, so that a confirmed write has most of its TTL left.
-    async fn within_timeout<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let endpoint = self.client.endpoint_in_use()?;
-        let limit = self.client.request_timeout;
-        timeout(limit, request).await.unwrap_or_else(|_| {
-            Err(Error::Unreachable { endpoint, reason: format!("no response within {limit:?}"), sent: true })
-        })
+        let KeyState::Own { etag } = &self.state else { return None };
+        let tag = Tags::These(vec![etag.clone()]);
+        self.state = KeyState::Unknown;
+        Some(tag)
     }
 }
 
-fn is_transient(error: &Error) -> bool {
+pub(super) fn is_transient(error: &Error) -> bool {
     is_outage(error) || matches!(error, Error::OutcomeUnknown(_))
 }
 
@@ -239,4 +227,8 @@ fn is_transient(error: &Error) -> bool {
 /// the same write at another node.
 fn needs_read(error: &Error) -> bool {
     is_transient(error) || error.is_failed_condition()
+}
+
+pub(super) fn runtime_has_ended() -> Error {
+    Error::BadRequest { reason: "the runtime of the lock has shut down".to_owned() }
 }
