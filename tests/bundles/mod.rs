@@ -257,11 +257,12 @@ fn daemon_from_a_reload_can_write_output_after_the_agent_has_exited() {
     let mut agent = Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[0].url());
     agent.flags.retain(|flag| !flag.starts_with("--reload"));
     agent.flags.push(
-        r#"--reload=(while kill -0 $PPID; do sleep 1; done; echo log && cat version >"$HOST/loads") &"#
+        r#"--reload=(until test -e "$HOST/exited"; do sleep 0.1; done; echo log && cat version >"$HOST/loads") &"#
             .into(),
     );
     publish(cluster.api(0), "one", &[]).expect_code(0);
     agent.run_once().expect_code(0);
+    fs::write(agent.path("exited"), "").unwrap();
     agent.wait_loaded("one");
 }
 

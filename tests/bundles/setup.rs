@@ -15,8 +15,8 @@ use crate::support::{
 };
 
 const HOOKS: [&str; 4] = [
-    r#"--check=if grep -q hangs version; then sleep 600 & echo $! >"$HOST/sleeper"; wait; fi; ! grep bad-check version"#,
-    r#"--reload=cat version >>"$HOST/loads"; if grep -q fatal version; then kill -s KILL $PPID; fi; ! grep bad-reload version"#,
+    r#"--check=if grep -q hangs version; then timeout 1h sleep 600 & echo $! >"$HOST/sleeper"; wait; fi; ! grep bad-check version"#,
+    r#"--reload=cat version >>"$HOST/loads"; if grep -q fatal version; then kill -s KILL $(ps -o ppid= -p $PPID); fi; ! grep bad-reload version"#,
     r#"--health=test -z "$MANGROVE_TOKEN" && test ! -e "$HOST/outage" && ! tail -n 1 "$HOST/loads" | grep bad-health"#,
     "--health-interval=300ms",
 ];

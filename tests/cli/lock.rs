@@ -1,10 +1,22 @@
 //! Tests `mangrove lock`.
 
+// These need Linux's subreapers, and the programs of util-linux.
+#[cfg(target_os = "linux")]
+mod descendants;
+mod queue;
+#[cfg(target_os = "linux")]
+mod terminal;
+
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::process::Command;
 
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+
 use crate::support::{
-    ChildGuard, Cluster, WAIT_TIMEOUT, assert_fails, is_running, mangrove, run, send_signal, wait_until,
+    ChildGuard, Cluster, WAIT_TIMEOUT, assert_fails, is_running, listen, mangrove, run, send_signal,
+    wait_until,
 };
 
 /// A request may take a quarter of this, which is enough on a busy machine.
@@ -72,6 +84,15 @@ fn wait_ended(pid: u32) {
     });
 }
 
+/// Waits for five renewals, which take longer than the TTL.
+fn wait_renewals(cluster: &Cluster, node: usize) {
+    let mut etags = std::collections::BTreeSet::new();
+    wait_until("the lock was renewed five times", WAIT_TIMEOUT, || {
+        etags.extend(cluster.api(node).fetch("/v1/kv/job")?.header("etag").map(str::to_owned));
+        if etags.len() > 5 { Ok(()) } else { Err(format!("{etags:?}")) }
+    });
+}
+
 #[test]
 fn exit_code_is_passed_on_and_the_lock_is_released() {
     let cluster = Cluster::start(1, &[]);
@@ -92,10 +113,7 @@ fn command_does_not_run_without_the_lock_and_receives_signals() {
     let attempt = |cluster: &Cluster, flags| run(&mut lock(cluster, &[0], flags, "echo ran"), WAIT_TIMEOUT);
     assert_fails(attempt(&cluster, &["--wait=0s"]), 75, "held by first");
     assert_eq!(attempt(&cluster, &["--wait=1s"]).expect_code(75).stdout_text(), "");
-    // A suspended holder would neither forward the last signal, nor stop its command in time.
-    for signal in ["TSTP", "TTIN", "TTOU", "USR1"] {
-        send_signal(holder.process.0.id(), signal);
-    }
+    send_signal(holder.process.0.id(), "USR1");
     wait_line(&cluster, "noticed");
     send_signal(holder.process.0.id(), "TERM");
     assert_eq!(holder.process.wait_exit().code(), Some(9));
@@ -119,7 +137,7 @@ fn contenders_at_three_members_take_turns_with_rising_fences() {
 }
 
 #[test]
-fn killed_holder_takes_its_command_along_and_its_lock_expires() {
+fn killed_holder_takes_its_command_along() {
     let cluster = Cluster::start(3, &[]);
     let mut holder = Holder::start(&cluster, &[0], "");
     let successor = holder.start_successor(&cluster, 1);
@@ -148,12 +166,7 @@ fn holder_keeps_its_lock_while_its_node_hangs() {
     let mut holder = Holder::start(&cluster, &[0, 1, 2], "");
     let successor = holder.start_successor(&cluster, 2);
     cluster.nodes[0].pause();
-    // Five renewals take longer than the TTL.
-    let mut etags = std::collections::BTreeSet::new();
-    wait_until("the lock was renewed five times", WAIT_TIMEOUT, || {
-        etags.extend(cluster.api(1).fetch("/v1/kv/job")?.header("etag").map(str::to_owned));
-        if etags.len() > 5 { Ok(()) } else { Err(format!("{etags:?}")) }
-    });
+    wait_renewals(&cluster, 1);
     fs::write(cluster.temp_dir().join("done"), "").unwrap();
     assert_eq!(holder.process.wait_exit().code(), Some(0));
     holder.expect_succession(&cluster, successor);
@@ -170,23 +183,33 @@ fn holder_whose_key_is_overwritten_stops_and_leaves_the_new_value() {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for the options of script")]
-fn command_and_then_its_caller_can_read_from_the_terminal() {
-    let cluster = Cluster::start(1, &[]);
-    let line = r#""$PROGRAM" lock job -- sh -c 'read a; echo "command:$a"'; read b; echo "caller:$b""#;
-    let mut shell = Command::new("sh");
-    // The terminal must stay open until the line has finished.
-    let input = "{ echo one; echo two; until test -e done; do sleep 0.1; done; }";
-    shell.args([
-        "-c",
-        &format!(r#"{input} | {{ script -qec "$LINE" /dev/null; code=$?; touch done; exit $code; }}"#),
-    ]);
-    shell.env("LINE", line).env("PROGRAM", mangrove().get_program()).env("SHELL", "/bin/sh");
-    shell.env("MANGROVE_ENDPOINTS", cluster.nodes[0].url()).current_dir(cluster.temp_dir());
-    let output = run(&mut shell, WAIT_TIMEOUT);
-    if output.code() == Some(127) {
-        return println!("SKIPPED: script is not installed");
-    }
-    let text = output.expect_code(0).stdout_text();
-    assert!(text.contains("command:one") && text.contains("caller:two"), "{text}");
+fn holder_behind_a_balancer_keeps_its_lock_while_most_connections_lead_to_a_silent_member() {
+    let mut cluster = Cluster::start(1, &[]);
+    let (address, silent) = (cluster.ports.next_address(), cluster.ports.next_address());
+    let (listener, _never_accepts) = (listen(address), listen(silent));
+    let targets = [cluster.api(0).address, silent, silent];
+    let balancer = tokio::runtime::Runtime::new().unwrap();
+    balancer.spawn(async move {
+        listener.set_nonblocking(true).unwrap();
+        let listener = TcpListener::from_std(listener).unwrap();
+        for target in targets.into_iter().cycle() {
+            tokio::spawn(forward_one_request(listener.accept().await.unwrap().0, target));
+        }
+    });
+    let mut command = mangrove();
+    command.args(["lock", "job", "--endpoint", &address.to_string(), "--", "sh", "-c", HOLD]);
+    let mut holder = ChildGuard(command.current_dir(cluster.temp_dir()).spawn().unwrap());
+    wait_renewals(&cluster, 0);
+    fs::write(cluster.temp_dir().join("done"), "").unwrap();
+    assert_eq!(holder.wait_exit().code(), Some(0));
+    assert_eq!(cluster.api(0).get_text("job"), None);
+}
+
+/// Asks the server to close the connection, so that the next request is balanced again.
+async fn forward_one_request(client: TcpStream, target: SocketAddr) -> std::io::Result<(u64, u64)> {
+    let (mut client, mut server) = (BufReader::new(client), TcpStream::connect(target).await?);
+    let mut request_line = String::new();
+    client.read_line(&mut request_line).await?;
+    server.write_all(format!("{request_line}connection: close\r\n").as_bytes()).await?;
+    tokio::io::copy_bidirectional(&mut client, &mut server).await
 }

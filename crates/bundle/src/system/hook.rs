@@ -1,26 +1,29 @@
 //! Runs a command of the user. Names reach it only as variables, and never as part of its text.
 
+use std::ffi::OsString;
+use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
+use command::job::{SUPERVISE_COMMAND, Supervisor};
 use command::output::sanitize;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::record::RevisionId;
 
-/// This script leads the command's process group, and kills it if its input closes without a line. That happens at the
-/// timeout and also if this process is killed, so a leftover reload cannot race with the next run's.
-const GUARD_SCRIPT: &str = "read -r line || kill -s KILL 0";
 /// The shell enters the directory itself, because `spawn` would block the agent's only thread while a mount hangs.
 const LAUNCH_SCRIPT: &str = r#"cd -P -- "$1" && exec /bin/sh -c "$2""#;
 const OUTPUT_BYTES_MAX: usize = 2_048;
 /// How long the output of a command may take to end. A daemon that it has started keeps the pipe open.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long the processes of a command may take to die. One that waits for a hung disk takes longer, but runs no more code.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const SECRET_VARIABLE_PREFIXES: [&str; 3] = ["MANGROVE_TOKEN", "MANGROVE_SECRET", "MANGROVE_FOLLOW_TOKEN"];
 
 pub struct HookCommand<'a> {
@@ -36,11 +39,11 @@ pub struct HookCommand<'a> {
 impl HookCommand<'_> {
     pub async fn run(&self) -> Result<(), String> {
         let mut output = Vec::new();
-        let problem = match timeout(self.timeout, self.execute(&mut output)).await {
-            Ok(Ok(status)) if status.success() => return Ok(()),
-            Ok(Ok(status)) => format!("failed ({status})"),
-            Ok(Err(error)) => format!("cannot be run: {error}"),
-            Err(_) => format!("timed out after {:?}", self.timeout),
+        let problem = match self.execute(&mut output).await {
+            Ok(Some(status)) if status.success() => return Ok(()),
+            Ok(Some(status)) => format!("failed ({status})"),
+            Ok(None) => format!("timed out after {:?}", self.timeout),
+            Err(error) => format!("cannot be run: {error}"),
         };
         let output = anstream::adapter::strip_str(&String::from_utf8_lossy(&output)).to_string();
         let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -48,39 +51,50 @@ impl HookCommand<'_> {
         Err(sanitize(&format!("the {} {problem}{separator}{output}", self.label)))
     }
 
-    async fn execute(&self, output: &mut Vec<u8>) -> io::Result<ExitStatus> {
-        let mut guard = shell(GUARD_SCRIPT).env_clear().stdin(Stdio::piped()).process_group(0).spawn()?;
-        let (group, mut guard_input) = guard.id().zip(guard.stdin.take()).ok_or(io::ErrorKind::BrokenPipe)?;
+    /// Returns `None` after a timeout. The supervisor then kills all processes of the command, as it does if the agent is
+    /// killed, so a leftover reload cannot race with the next one.
+    async fn execute(&self, output: &mut Vec<u8>) -> io::Result<Option<ExitStatus>> {
         let (reader, writer) = io::pipe()?;
-        let mut child = shell(LAUNCH_SCRIPT)
-            .arg("sh")
-            .arg(self.directory)
-            .arg(self.script)
-            .env("BUNDLE_NAME", self.bundle)
-            .env("BUNDLE_REVISION", self.id.to_string())
-            .stdin(Stdio::null())
-            .stdout(writer.try_clone()?)
-            .stderr(writer)
-            .process_group(group.cast_signed())
-            .spawn()?;
+        let (supervisor, mut child) = self.start(writer)?;
         let mut reader = Receiver::from_owned_fd(reader.into())?;
-        let status = tokio::select! {
-            status = child.wait() => status?,
-            () = read_tail(&mut reader, output) => child.wait().await?,
+        let exit = async {
+            tokio::select! {
+                status = child.wait() => status,
+                () = read_tail(&mut reader, output) => child.wait().await,
+            }
         };
-        let _ = guard_input.write_all(b"\n").await;
-        let _ = guard.wait().await;
+        let Ok(status) = timeout(self.timeout, exit).await else {
+            drop(supervisor);
+            let _ = timeout(KILL_TIMEOUT, child.wait()).await;
+            return Ok(None);
+        };
         if timeout(OUTPUT_TIMEOUT, read_tail(&mut reader, output)).await.is_err() {
             // A closed pipe would kill a daemon that writes to it, so the reader must outlive this process.
-            shell("exec cat >/dev/null 2>&1").stdin(reader.into_blocking_fd()?).process_group(0).spawn()?;
+            without_secrets(Command::new("/bin/sh"))
+                .args(["-c", "exec cat >/dev/null 2>&1"])
+                .stdin(reader.into_blocking_fd()?)
+                .process_group(0)
+                .spawn()?;
         }
-        Ok(status)
+        status.map(Some)
+    }
+
+    fn start(&self, output: io::PipeWriter) -> io::Result<(Supervisor, Child)> {
+        let (mut supervisor, command) = Supervisor::command(SUPERVISE_COMMAND)?;
+        let child = without_secrets(command.into())
+            .env("BUNDLE_NAME", self.bundle)
+            .env("BUNDLE_REVISION", self.id.to_string())
+            .stdout(output.try_clone()?)
+            .stderr(output)
+            .spawn()?;
+        let mut words = Vec::from(["/bin/sh", "-c", LAUNCH_SCRIPT, "sh"].map(OsString::from));
+        words.extend([self.directory.into(), self.script.into()]);
+        supervisor.send_task(File::open("/dev/null")?.as_fd(), &words)?;
+        Ok((supervisor, child))
     }
 }
 
-fn shell(script: &str) -> Command {
-    let mut command = Command::new("/bin/sh");
-    command.arg("-c").arg(script);
+fn without_secrets(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {
         if SECRET_VARIABLE_PREFIXES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             command.env_remove(name);

@@ -1,31 +1,37 @@
 //! `mangrove lock`: runs a command while holding a lock.
-
-mod job;
-pub(super) mod terminal;
+//!
+//! The job's supervisor holds the lock. It keeps renewing it while the terminal has suspended the job, and until the job's last
+//! process has ended, even if the process that the user has started is killed.
 
 use std::ffi::OsString;
+use std::fs::File;
+use std::mem::discriminant;
 use std::os::unix::process::ExitStatusExt;
-use std::process::ExitStatus;
 use std::time::Duration;
 
 use clap::{Args, ValueHint};
 use client::{Client, Error, Lock, LockError, LockOptions};
 use command::error::{CliError, EXIT_LOCK_LOST, EXIT_LOCK_NOT_OBTAINED};
 use command::explain::error_message;
+use command::job::{self, Caller, Job, Signals};
 use command::output::{print_stderr, sanitize};
 use model::Key;
-use rustix::process::Signal;
+use rustix::process::{Pid, getppid};
 use tokio::time::Instant;
 
-use self::job::Job;
 use crate::arguments::keys;
 use crate::endpoint::EndpointArgs;
 
+/// The argument with which this program only runs [`supervise`].
+pub(crate) const SUPERVISE_LOCK: &str = "--supervise-lock";
+/// The time that helpers, such as the `tee` of a script, get to end after the command before they count as left behind.
+const HELPER_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// Run a command while holding a lock, which only one program in the cluster can have
 ///
-/// The command gets the lock's fencing token in MANGROVE_FENCE, and the signals that this process receives. The lock is
-/// renewed until the command ends. If no renewal succeeds, the command's process group gets SIGTERM at 75% of the TTL,
-/// and SIGKILL at 90%.
+/// Waiters get the lock in the order of their arrival. The command gets the lock's fencing token in MANGROVE_FENCE, and
+/// the signals that this process receives. The lock is renewed until the command and all processes that it has started
+/// have ended. If no renewal succeeds, they get SIGTERM at 75% of the TTL, and SIGKILL at 90%.
 ///
 /// The exit code is that of the command, or 128 plus the signal that ended it. It is 75 if the lock was not obtained, 76
 /// if the lock was lost, and 126 or 127 if the command cannot be started.
@@ -43,7 +49,7 @@ pub(crate) struct LockArgs {
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_ttl)]
     ttl: Duration,
 
-    /// How long to wait for the lock. With 0s, the command runs only if the lock is free [default: without a limit]
+    /// How long to wait for the lock. With 0s, the command runs only if nobody holds or awaits the lock [default: without a limit]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
 
@@ -63,16 +69,29 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     Ok(ttl)
 }
 
-pub(crate) async fn run(arguments: LockArgs) -> Result<(), CliError> {
+/// Passes the arguments to a supervisor.
+pub(crate) fn run() -> Result<(), CliError> {
+    job::stand_in(SUPERVISE_LOCK, &Vec::from_iter(std::env::args_os().skip(1)), |supervisor| {
+        print_stderr(&format!(
+            "the command has left processes behind, which keep the lock until they end; `kill {supervisor}` stops them"
+        ));
+    })
+}
+
+pub(crate) async fn supervise(caller: Caller, arguments: LockArgs) -> Result<(), CliError> {
     let key = keys::parse_key(&arguments.key)?;
+    let mut command = job::command_from(&arguments.command)?;
     let remote = arguments.endpoints.connect()?;
     let options = LockOptions::new(arguments.ttl).holder(arguments.holder.unwrap_or_else(default_holder));
-    let lock =
-        acquire(&remote.client, &key, options, arguments.wait).await.map_err(|error| CliError::Exit {
-            code: EXIT_LOCK_NOT_OBTAINED,
-            message: Some(format!("{key} was not locked: {}", describe(error))),
-        })?;
-    let result = supervise(&lock, &arguments.command, arguments.ttl).await;
+    let options = options.wait(arguments.wait.unwrap_or(Duration::MAX));
+    let mut signals = Signals::listen()?;
+    let lock = acquire(&remote.client, &key, options, &caller, &mut signals).await?;
+    command.env("MANGROVE_FENCE", lock.fence().to_string());
+    let has_terminal = File::open("/dev/tty").is_ok();
+    let result = match Job::start(&mut command, &caller, signals, has_terminal) {
+        Ok(job) => Ok(run_job(job, &lock, arguments.ttl, &caller).await),
+        Err(error) => Err(error),
+    };
     match lock.release().await {
         Ok(()) => {}
         Err(loss @ (LockError::NotRenewed { .. } | LockError::Replaced)) => {
@@ -81,62 +100,94 @@ pub(crate) async fn run(arguments: LockArgs) -> Result<(), CliError> {
         }
         Err(error) => print_stderr(&format!("the lock {key} may stay until it expires: {}", describe(error))),
     }
-    match exit_code(result?) {
-        0 => Ok(()),
-        code => Err(CliError::Exit { code, message: None }),
-    }
+    job::exit_with(result?)
 }
 
 fn default_holder() -> String {
-    format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), std::process::id())
+    format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), Pid::as_raw(getppid()))
 }
 
-/// Prints the reason for a wait once. If no node accepts the first connection, the endpoints are probably wrong.
+/// Prints each new kind of reason for a wait. If no node accepts the first connection, the endpoints are probably wrong.
 async fn acquire(
     client: &Client,
     key: &Key,
     options: LockOptions,
-    wait_max: Option<Duration>,
-) -> Result<Lock, LockError> {
-    let mut is_waiting = false;
+    caller: &Caller,
+    signals: &mut Signals,
+) -> Result<Lock, CliError> {
+    let mut printed_kind = None;
     let should_wait = |reason: &LockError| {
-        if !is_waiting && !matches!(reason, LockError::Request(Error::Unreachable { sent: false, .. })) {
-            is_waiting = true;
+        if printed_kind.is_none()
+            && matches!(reason, LockError::Request(Error::Unreachable { sent: false, .. }))
+        {
+            return false;
+        }
+        if printed_kind.replace(discriminant(reason)) != Some(discriminant(reason)) {
             print_stderr(&format!("waiting for {key}: {}", describe(reason.clone())));
         }
-        is_waiting
+        true
     };
-    client.lock_while(key, options.wait(wait_max.unwrap_or(Duration::MAX)), should_wait).await
-}
-
-/// Runs the command, and stops it if the lock is lost. Nothing is printed meanwhile, because a write could block.
-async fn supervise(lock: &Lock, command: &[OsString], ttl: Duration) -> Result<ExitStatus, CliError> {
-    let mut job = Job::start(command, lock.fence())?;
-    let kill_time = || {
-        let latest = Instant::from_std(lock.expires_at()) - ttl / 10;
-        latest.min(Instant::now() + ttl * 3 / 20)
-    };
-    let status = tokio::select! {
-        biased;
-        _ = lock.lost() => {
-            job.signal(Signal::TERM);
-            job.stop_by(kill_time()).await
+    let mut stop_signal = None;
+    let stop = async {
+        tokio::select! {
+            signal = signals.next() => stop_signal = Some(signal),
+            () = caller.wait_until_gone() => {}
         }
-        status = job.wait() => match status {
-            // A shell that a signal has ended leaves its children behind, which must not outlive the lock.
-            Ok(status) if status.signal().is_some() => job.stop_by(kill_time()).await,
-            status => status,
-        },
     };
-    let status = status.map_err(|error| CliError::Failed(format!("cannot wait for the command: {error}")))?;
-    job.finish().await;
-    Ok(status)
+    let result = client.lock_until(key, options, should_wait, stop).await;
+    result.map_err(|error| match stop_signal {
+        Some(signal) => job::die_of(signal),
+        None => CliError::Exit {
+            code: EXIT_LOCK_NOT_OBTAINED,
+            message: Some(format!("{key} was not locked: {}", describe(error))),
+        },
+    })
 }
 
-/// Returns the code that a shell would report.
-fn exit_code(status: ExitStatus) -> u8 {
-    let code = status.code().or(status.signal().map(|signal| 128 + signal));
-    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)
+/// Returns the command's exit code once no process of the job is left. Nothing is printed meanwhile, because a write could
+/// block.
+async fn run_job(mut job: Job, lock: &Lock, ttl: Duration, caller: &Caller) -> u8 {
+    let stop_timeout = ttl * 3 / 20;
+    let end = async {
+        tokio::select! {
+            biased;
+            _ = lock.lost() => {
+                job.terminate();
+                let latest = Instant::from_std(lock.expires_at()) - ttl / 10;
+                job.wait_for_all(stop_timeout.min(latest - Instant::now())).await;
+            }
+            () = wait_for_end(&mut job, stop_timeout, caller) => {}
+        }
+    };
+    tokio::select! {
+        () = end => {}
+        () = caller.wait_until_gone() => {}
+    }
+    job::exit_code(job.kill().await)
+}
+
+/// Returns when the job has ended, or its rest must be killed.
+async fn wait_for_end(job: &mut Job, stop_timeout: Duration, caller: &Caller) {
+    let status = job.wait_for_command().await;
+    if status.signal().is_some() && !job.is_terminating() {
+        // The other processes may be handling the same signal, which SIGTERM would interrupt.
+        if !job.wait_for_all(stop_timeout / 2).await {
+            job.terminate();
+            job.wait_for_all(stop_timeout / 2).await;
+        }
+        return;
+    }
+    if job.wait_for_all(HELPER_TIMEOUT.min(stop_timeout)).await {
+        return;
+    }
+    // As under flock, the caller returns, and the background processes keep the lock. A container would end with its first
+    // process, and kill the supervisor before it can release the lock.
+    let can_continue = !job.is_terminating() && getppid() != Some(Pid::INIT);
+    if can_continue && caller.dismiss(job::exit_code(status)).is_ok() {
+        job.wait_for_all_or_termination().await;
+    }
+    job.terminate();
+    job.wait_for_all(stop_timeout).await;
 }
 
 fn describe(error: LockError) -> String {

@@ -43,9 +43,12 @@ mod usage;
 mod verify;
 mod watch;
 
+use std::ffi::OsStr;
+
 use ::bench::simulate;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use command::error::{CliError, EXIT_CODES};
+use command::job::{self, Caller};
 use settings::values::with_path_expansion;
 use tokio::runtime::Builder;
 
@@ -141,8 +144,13 @@ pub struct NodeCommands {
 /// Runs the command given on the command line. If the arguments are invalid, the process exits.
 pub fn run(node: &NodeCommands) -> Result<(), CliError> {
     let subcommand = std::env::args_os().nth(1);
-    if subcommand.as_ref().is_some_and(|argument| argument == lock::terminal::RECLAIM_ARGUMENT) {
-        return lock::terminal::reclaim();
+    match subcommand.as_deref().and_then(OsStr::to_str) {
+        Some(job::SUPERVISE_COMMAND) => {
+            let (caller, arguments) = Caller::connect()?;
+            return block_on(Builder::new_current_thread(), job::supervise_command(caller, arguments));
+        }
+        Some(lock::SUPERVISE_LOCK) => return supervise_lock(),
+        _ => {}
     }
     // clap's errors quote the offending argument, which may be a credential or a value to be stored.
     let parsed = parse_command_line().map_err(|error| keys::redact_parse_error(error, subcommand.as_deref()));
@@ -166,10 +174,22 @@ pub fn run(node: &NodeCommands) -> Result<(), CliError> {
     }
 }
 
+fn supervise_lock() -> Result<(), CliError> {
+    let (caller, arguments) = Caller::connect()?;
+    // The caller has checked the arguments. Only its subcommand is built here, which takes a fraction of the time.
+    let definition = with_path_expansion(lock::LockArgs::augment_args(clap::Command::new("lock")));
+    let matches = definition.try_get_matches_from(arguments);
+    let parsed = matches.and_then(|mut matches| lock::LockArgs::from_arg_matches_mut(&mut matches));
+    let arguments = parsed.unwrap_or_else(|error| error.exit());
+    block_on(Builder::new_current_thread(), lock::supervise(caller, arguments))
+}
+
 /// Configures the Tokio runtime for `command`. Commands mostly wait for the network and need few threads.
 fn runtime_builder(command: &Command) -> Builder {
     match command {
-        Command::Bench(_) | Command::Dev(_) | Command::Simulate(_) => Builder::new_current_thread(),
+        Command::Bench(_) | Command::Dev(_) | Command::Lock(_) | Command::Simulate(_) => {
+            Builder::new_current_thread()
+        }
         // Between two requests, a command may block the main thread on output or on user input. A separate
         // worker thread keeps polling the connections meanwhile. If the node closes a connection, the worker
         // notices, and the next request does not reuse that connection.
@@ -212,7 +232,7 @@ async fn execute(command: Command, node: &NodeCommands) -> Result<(), CliError> 
         Command::Usage(arguments) => usage::run(arguments).await,
         Command::Watch(arguments) => watch::run(arguments).await,
         Command::Batch(arguments) => batch::run(arguments).await,
-        Command::Lock(arguments) => lock::run(arguments).await,
+        Command::Lock(_) => lock::run(),
         Command::Bundle(arguments) => ::bundle::cli::run(arguments).await,
         Command::History(arguments) => history::run(arguments).await,
         Command::Undo(arguments) => undo::run(arguments).await,

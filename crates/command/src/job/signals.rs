@@ -1,0 +1,50 @@
+//! The signals that a job's caller and supervisor pass on.
+
+use std::future::pending;
+
+use futures_util::StreamExt;
+use futures_util::stream::{BoxStream, SelectAll, poll_fn};
+use rustix::process::{Signal, getpid};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::{processes, setup_error};
+use crate::error::CliError;
+
+const FORWARDED: [Signal; 6] =
+    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+
+/// Omits the signals that this process ignores, such as SIGHUP under nohup, because a handler would keep the command from
+/// inheriting that setting.
+pub(super) fn forwarded() -> impl Iterator<Item = Signal> {
+    let ignored = processes::ignored_signals();
+    FORWARDED.into_iter().filter(move |signal| ignored & (1 << (signal.as_raw() - 1)) == 0)
+}
+
+/// The signals that a supervisor has received since its call of [`Signals::listen`].
+pub struct Signals(SelectAll<BoxStream<'static, Signal>>);
+
+impl Signals {
+    pub fn listen() -> Result<Self, CliError> {
+        let listen = |kind: Signal| {
+            let mut listener = signal(SignalKind::from_raw(kind.as_raw())).map_err(setup_error)?;
+            Ok(poll_fn(move |context| listener.poll_recv(context)).map(move |()| kind).boxed())
+        };
+        forwarded().map(listen).collect::<Result<_, _>>().map(Self)
+    }
+
+    pub async fn next(&mut self) -> Signal {
+        match self.0.next().await {
+            Some(signal) => signal,
+            None => pending().await,
+        }
+    }
+}
+
+/// Ends this process as if it had no handler for the signal. A shell stops its script only after such an end, and systemd
+/// counts it as a clean stop. A container's first process cannot end in that way, so it returns the matching exit code.
+pub fn die_of(signal: Signal) -> CliError {
+    if !getpid().is_init() {
+        let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
+    }
+    CliError::Exit { code: u8::try_from(128 + signal.as_raw()).unwrap_or(u8::MAX), message: None }
+}
