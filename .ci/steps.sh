@@ -26,7 +26,7 @@ test_patterns() {
     api) system api::openapi:: ;;
     redis) system redis::{programs,tools,differential}:: ;;
     migration) system repo::docs::migration:: ;;
-    nginx) system bundles::nginx:: ;;
+    nginx) system bundles::nginx:: operations::proxies:: ;;
     metrics) system operations::metrics:: ;;
     chart | kubernetes) system "deploy::$1::" ;;
     chaos) system cluster::chaos:: ;;
@@ -165,7 +165,7 @@ step_redis() { add_to_pool "PATH=$PATH"; }
 tools_migration() { require consul etcd etcdctl redis-cli redis-server pzstd; }
 step_migration() { add_to_pool; }
 
-tools_nginx() { require curl nginx; }
+tools_nginx() { require caddy curl nginx; }
 step_nginx() { add_to_pool; }
 
 tools_metrics() { require prometheus promtool; }

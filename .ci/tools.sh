@@ -46,6 +46,7 @@ install_tool() {
     actionlint) install_from_conda "$1" actionlint=1.7 ;;
     biome) install_from_conda "$1" biome=2.4 ;;
     c++) install_from_debian g++ ;;
+    caddy) install_from_conda "$1" caddy=2.11 ;;
     cargo-deb) install_from_source --no-default-features cargo-deb@3.8.0 ;;
     cargo-deny) install_cargo_tool "$1" 0.20.2 ;;
     cargo-fuzz) install_cargo_tool "$1" 0.13.2 ;;

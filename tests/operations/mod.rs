@@ -6,6 +6,7 @@ pub mod history;
 mod memory_limit;
 pub mod metrics;
 mod notifications;
+mod proxies;
 mod quotas;
 #[cfg(target_os = "linux")]
 mod service_manager;
