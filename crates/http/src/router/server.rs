@@ -118,6 +118,8 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static, F: Future<Outp
             Ok::<_, io::Error>(response.map(|body| ResponseBody { body, _active: active_request }))
         }
     });
+    // TCP does not tell a half-close from a close. With `half_close`, the requests, long polls and watches of clients that
+    // have left would keep their permits, so the end of the input cancels the request.
     let connection = http1::Builder::new()
         .keep_alive(keeps_alive)
         .timer(TokioTimer::new())
