@@ -1,4 +1,4 @@
-//! Tests HTTP access control on real processes: access tokens, HTTPS and the sign-in cookie.
+//! Tests HTTP access control on real processes: access tokens and HTTPS.
 
 use std::fs;
 use std::io::Write;
@@ -67,13 +67,7 @@ fn access_token_works_on_all_nodes_until_revoked() {
             status => Err(status.to_string()),
         }
     });
-    let cookie = format!("mangrove-token={web_token}");
-    let page = api1.send(Method::GET, "/", &[("cookie", &cookie)], "").unwrap();
-    assert!(
-        page.status == 401 && page.text().contains("Sign in"),
-        "revoked token in a cookie: {}",
-        page.text()
-    );
+    assert_eq!(request_status(api1, &web_token, Method::GET, "/"), 401);
     let log: String = cluster.nodes.iter().map(Node::log).collect();
     assert!(log.contains("an admin's act") && log.contains("by=\"operator\""), "{log}");
     assert!(log.contains("a request was refused"), "{log}");

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
+use std::sync::{Arc, Mutex};
 
 use crate::support::{
     Api, Browser, Cluster, Response, WAIT_TIMEOUT, mangrove, operator_token, run, run_cli,
@@ -402,7 +403,7 @@ fn pages_are_readable_without_javascript() {
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
 fn sign_in_grants_token_permissions_until_revoked() {
-    let (cluster, secret) = start_with_access_tokens(1);
+    let (mut cluster, secret) = start_with_access_tokens(1);
     let (api, browser, admin_token) = (cluster.api(0), Browser::start(), operator_token(&secret));
     let access_token =
         run_cli_with_token(&admin_token, api, &["token", "new", "web", "--read", "--write=menu/"])
@@ -417,7 +418,6 @@ fn sign_in_grants_token_permissions_until_revoked() {
     browser.type_text("#token", access_token.trim());
     browser.click("#sign-in button");
     browser.wait_text("body", "You are signed in with the access token web");
-    assert_eq!(browser.run_script("return document.cookie"), "");
     browser.take_console_log();
 
     let submit_write = |key: &str, expected: &str| {
@@ -430,9 +430,124 @@ fn sign_in_grants_token_permissions_until_revoked() {
     };
     submit_write("menu/today", "soup");
     submit_write("other", "It may write only keys that start with 'menu/'");
+    browser.open(api, "/");
+    cluster.nodes[0].stop();
+    browser.wait_text(".stale #stale", "not responding");
+    cluster.nodes[0].start_and_wait();
+    wait_count(&browser, ".stale", 0);
+    run_cli_with_token(&admin_token, api, &["put", "menu/tomorrow", "rice"]).expect_code(0);
+    browser.wait_text("#verdict", "its 2 keys");
     run_cli_with_token(&admin_token, api, &["token", "revoke", "web"]).expect_code(0);
+    browser.wait_text("#sign-in [role=alert]", "it was revoked");
     browser.open(api, "/dashboard/keys");
     browser.wait_text("h1", "Sign in");
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn token_reaches_neither_another_port_nor_a_stored_page() {
+    let (mut cluster, secret) = start_with_access_tokens(1);
+    let (api, browser, admin_token) = (cluster.api(0), Browser::start(), operator_token(&secret));
+    let (other, requests) = (Api { address: cluster.ports.next_address() }, Arc::new(Mutex::new(Vec::new())));
+    let (runtime, received) = (tokio::runtime::Runtime::new().unwrap(), Arc::clone(&requests));
+    let router = axum::Router::new().fallback(async move |request: axum::extract::Request| {
+        received.lock().unwrap().push(format!("{request:?}"));
+        axum::response::Html("<h1>Other</h1>")
+    });
+    let listener = runtime.block_on(tokio::net::TcpListener::bind(other.address)).unwrap();
+    runtime.spawn(async { axum::serve(listener, router).await });
+
+    browser.open(api, "/dashboard/keys");
+    browser.run_script(&format!("document.cookie = 'mangrove-token={admin_token}; Path=/'"));
+    browser.navigate("refresh");
+    sign_in(&browser, &admin_token);
+    browser.open(other, "/");
+    let requests = requests.lock().unwrap().concat();
+    assert!(requests.contains("user-agent") && !requests.contains(&admin_token), "{requests}");
+    let storage =
+        browser.run_script("return JSON.stringify([document.cookie, sessionStorage, localStorage])");
+    assert_eq!(storage, r#"["",{},{}]"#);
+
+    let page = b"<script>document.title = sessionStorage['mangrove-session']</script>\xff";
+    let headers = [("authorization", &*format!("Bearer {admin_token}")), ("content-type", "text/html")];
+    assert!(api.send(Method::PUT, "/v1/kv/page", &headers, &page[..]).unwrap().is_success());
+    browser.set_download_dir(cluster.temp_dir());
+    browser.open(api, "/dashboard/key?key=page");
+    browser.run_script(
+        "const create = URL.createObjectURL;
+         URL.createObjectURL = (blob) => { window.blobType = blob.type; return create(blob); }",
+    );
+    browser.click("a[download]");
+    wait_until("the value is downloaded", WAIT_TIMEOUT, || {
+        let file = std::fs::read(cluster.temp_dir().join("value"));
+        if file.as_ref().is_ok_and(|bytes| bytes == page) { Ok(()) } else { Err(format!("{file:?}")) }
+    });
+    assert_eq!(browser.run_script("return window.blobType"), "application/octet-stream");
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn session_covers_navigation_and_other_tabs_until_sign_out() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    let (api, browser, admin_token) = (cluster.api(0), Browser::start(), operator_token(&secret));
+    let authorization = format!("Bearer {admin_token}");
+    for number in 0..60 {
+        let target = format!("/v1/kv/dish-{number:02}");
+        assert!(
+            api.send(Method::PUT, &target, &[("authorization", &authorization)], "soup")
+                .unwrap()
+                .is_success()
+        );
+    }
+    browser.open(api, "/dashboard/keys");
+    sign_in(&browser, &admin_token);
+    browser.type_text("#search", "dish");
+    browser.submit("#keys button");
+    browser.run_script("scrollTo(0, 500)");
+    wait_until("the position is saved", WAIT_TIMEOUT, || {
+        match browser.run_script("return history.state?.scrollY") {
+            position if position == 500 => Ok(()),
+            position => Err(position.to_string()),
+        }
+    });
+    browser.navigate("refresh");
+    assert_eq!(browser.run_script("return scrollY"), 500);
+    browser.submit(".keys a");
+    browser.wait_text("#key pre", "soup");
+    check_layout_and_screenshot(&browser, "signed-in");
+    browser.navigate("back");
+    browser.wait_text("#result", "60 matches");
+    let log = browser.take_console_log();
+    assert!(log.iter().all(|line| line.contains("status of 401") || line.contains("[DOM]")), "{log:?}");
+
+    let first_window = browser.add_window();
+    browser.open(api, "/docs/#/cluster/cluster");
+    wait_count(&browser, ".execute", 1);
+    wait_until("the request has the token", WAIT_TIMEOUT, || {
+        browser.run_script("document.querySelector('.execute').click()");
+        let text = browser.text(".live-responses-table");
+        if text.contains(r#""members""#) { Ok(()) } else { Err(text) }
+    });
+    assert!(!browser.text("body").contains(&admin_token));
+    browser.save_screenshot("docs");
+    // This window misses the sign-out, because it shows no page that has a script.
+    browser.open(api, "/healthz");
+
+    let second_window = browser.add_window();
+    browser.open(api, "/dashboard/conflicts");
+    browser.wait_text("footer", "You are signed in");
+    browser.submit("footer button");
+    browser.wait_text("h1", "Sign in");
+    browser.switch_window(&first_window);
+    browser.wait_text("h1", "Sign in");
+    browser.navigate("forward");
+    browser.wait_text("h1", "Sign in");
+    browser.switch_window(&second_window);
+    browser.open(api, "/");
+    assert_eq!(
+        browser.run_script("return [sessionStorage.length, document.title]"),
+        serde_json::json!([0, "Sign in"])
+    );
 }
 
 #[test]

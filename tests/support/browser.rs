@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
 use serde_json::{Value, json};
+use test_support::ports::PortBlock;
 
 use super::http::Api;
 use super::process::ChildGuard;
@@ -20,25 +21,26 @@ pub struct Browser {
     driver: Api,
     session: String,
     _process: ChildGuard,
+    _ports: PortBlock,
 }
 
 impl Browser {
     /// Starts a headless browser.
     pub fn start() -> Self {
+        // With `--port=0`, chromedriver can choose a port that is free only for IPv6.
+        let mut ports = PortBlock::reserve();
+        let driver = Api { address: ports.next_address() };
         let mut process = ChildGuard(
             Command::new("chromedriver")
-                .arg("--port=0")
+                .arg(format!("--port={}", driver.address.port()))
                 .stdin(Stdio::null())
                 .stdout(Stdio::piped())
                 .spawn()
                 .expect("chromedriver is missing: on Debian install chromium and chromium-driver"),
         );
         let lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
-        let port = lines.map_while(Result::ok).find_map(|line| {
-            let (_, port) = line.split_once("started successfully on port ")?;
-            port.trim_end_matches('.').parse::<u16>().ok()
-        });
-        let driver = Api { address: ([127, 0, 0, 1], port.expect("chromedriver did not start")).into() };
+        let has_started = lines.map_while(Result::ok).any(|line| line.contains("started successfully"));
+        assert!(has_started, "chromedriver did not start");
         // Chromium runs as root only without its sandbox, and a container's /dev/shm may be too small for it.
         let args =
             ["--headless=new", "--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--lang=en"];
@@ -49,7 +51,7 @@ impl Browser {
         } } });
         let new_session = send_command(driver, Method::POST, "/session", &capabilities);
         let session = new_session["sessionId"].as_str().unwrap().to_owned();
-        Self { driver, session, _process: process }
+        Self { driver, session, _process: process, _ports: ports }
     }
 
     #[track_caller]
@@ -61,13 +63,50 @@ impl Browser {
     #[track_caller]
     pub fn open(&self, api: Api, path: &str) {
         self.session_command("url", &json!({ "url": format!("http://{}{path}", api.address) }));
+        self.wait_loaded(path);
     }
 
-    /// Opens another window, to which the following calls apply.
+    /// Sends `back`, `forward` or `refresh`, and waits until the page has loaded.
     #[track_caller]
-    pub fn add_window(&self) {
+    pub fn navigate(&self, command: &str) {
+        self.session_command(command, &json!({}));
+        self.wait_loaded(command);
+    }
+
+    /// With an access token, a page is busy until its script has fetched the content.
+    #[track_caller]
+    fn wait_loaded(&self, action: &str) {
+        wait_until(format!("{action} loads a page"), WAIT_TIMEOUT, || {
+            let has_loaded = self.run_script(
+                "return !window.isOldPage && document.readyState === 'complete' && !document.body.ariaBusy",
+            );
+            if has_loaded == true { Ok(()) } else { Err(self.text("main")) }
+        });
+    }
+
+    /// Makes the browser save downloads in `dir`.
+    #[track_caller]
+    pub fn set_download_dir(&self, dir: &Path) {
+        let params = json!({ "behavior": "allow", "downloadPath": dir });
+        self.session_command(
+            "goog/cdp/execute",
+            &json!({ "cmd": "Browser.setDownloadBehavior", "params": params }),
+        );
+    }
+
+    /// Opens another window, to which the following calls apply. Returns the handle of the previous one.
+    #[track_caller]
+    pub fn add_window(&self) -> Value {
+        let path = format!("/session/{}/window", self.session);
+        let previous = self.driver.fetch(&path).unwrap().json()["value"].clone();
         let window = self.session_command("window/new", &json!({ "type": "window" }));
-        self.session_command("window", &json!({ "handle": window["handle"] }));
+        self.switch_window(&window["handle"]);
+        previous
+    }
+
+    #[track_caller]
+    pub fn switch_window(&self, handle: &Value) {
+        self.session_command("window", &json!({ "handle": handle }));
     }
 
     /// Runs `script` as a function body in the page and returns its result.
@@ -111,13 +150,10 @@ impl Browser {
     /// first, and the late navigation would then cancel the next [`Browser::open`].
     #[track_caller]
     pub fn submit(&self, selector: &str) {
-        self.run_script("window.isOldPage = true");
+        // The page can return from the back/forward cache.
+        self.run_script("window.isOldPage = true; onpagehide = () => delete window.isOldPage");
         self.click(selector);
-        wait_until(format!("{selector} loads a page"), WAIT_TIMEOUT, || {
-            let has_loaded =
-                self.run_script("return !window.isOldPage && document.readyState === 'complete'");
-            if has_loaded == true { Ok(()) } else { Err(self.text("main")) }
-        });
+        self.wait_loaded(selector);
     }
 
     fn find_element(&self, selector: &str) -> String {

@@ -108,7 +108,7 @@ fn render_member_row(
         tr aria-current=[is_local.then_some("true")] {
             th scope="row" {
                 @if is_local { (member.name) }
-                @else if let Some(http) = &member.http { a href={ (api::member_url(http)) "/#from-member" } { (member.name) } }
+                @else if let Some(http) = &member.http { a href={ (api::member_url(http)) "/" } { (member.name) } }
                 @else { (member.name) }
                 @if let Some(zone) = &member.zone { " " small { "zone " (zone) } }
             }

@@ -68,7 +68,7 @@ use model::{Key, SiblingSelection};
 use service::{Access, ListPage, ListRequest, ListRow, ReadOptions, RosterRequest, Service};
 
 use self::page::{PageResult, Tab, asset_response, html_response, now_ms, render_layout};
-pub(crate) use self::sign_in::{handle_unauthenticated, sign_in, sign_in_page};
+pub(crate) use self::sign_in::handle_unauthenticated;
 use crate::problem::{Problem, ProblemKind, redact_problem};
 use crate::request::extensions::AdmittedRequest;
 use crate::request::target::{self, Query, check_key_length, take_parsed};

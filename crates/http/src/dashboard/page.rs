@@ -21,6 +21,7 @@ pub(super) fn now_ms() -> u64 {
 
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = include_str!("script.js");
+const SESSION_SCRIPT: &str = include_str!("session.js");
 const ICON: &str = include_str!("icon.svg");
 
 /// Forbids resources from other origins, inline scripts and styles, and embedding in frames.
@@ -78,6 +79,7 @@ fn render_head(title: &str, is_live: bool) -> Html {
             title { (title) }
             link rel="icon" href=(asset_url("icon.svg", ICON));
             link rel="stylesheet" href=(asset_url("style.css", STYLE));
+            script src=(asset_url("session.js", SESSION_SCRIPT)) defer {}
             script src=(asset_url("script.js", SCRIPT)) defer {}
             @if is_live { noscript { meta http-equiv="refresh" content="10"; } }
         }
@@ -145,8 +147,7 @@ pub(super) fn render_layout<S: Service>(
 /// Renders the sign-out form for the page footer.
 fn render_sign_out(token_name: &str) -> Html {
     html! {
-        form method="post" action="/dashboard/sign-in" {
-            input type="hidden" name="token" value="";
+        form data-signs-out {
             p { "You are signed in with the access token " b { (token_name) } "." }
             button { "Sign out" }
         }
@@ -168,6 +169,7 @@ pub(super) fn asset_response(name: &str) -> Option<Response> {
     let (content, content_type) = match name {
         "style.css" => (STYLE, "text/css; charset=utf-8"),
         "script.js" => (SCRIPT, "text/javascript; charset=utf-8"),
+        "session.js" => (SESSION_SCRIPT, "text/javascript; charset=utf-8"),
         "icon.svg" => (ICON, "image/svg+xml"),
         _ => return None,
     };

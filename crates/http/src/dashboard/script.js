@@ -1,6 +1,17 @@
 "use strict";
 
-const loadedAt = Date.now();
+// When the page's content arrived, and the access token with which it was requested, if any.
+let loadedAt, pageToken;
+
+// Sends a request to this node.
+function send(url, options = {}, token = pageToken) {
+  const authorization = token ? { Authorization: `Bearer ${token}` } : {};
+  return fetch(url, { ...options, headers: { ...options.headers, ...authorization }, cache: "no-store" });
+}
+
+function parseHtml(text) {
+  return new DOMParser().parseFromString(text, "text/html");
+}
 
 // Patches `current` to match `next`. Only nodes that differ are changed, which preserves focus, selection and scroll position.
 function patchElement(current, next) {
@@ -17,30 +28,46 @@ function patchElement(current, next) {
   });
 }
 
-// Updates a page from server-sent events while the page is visible.
+// Yields the data of server-sent events. An `EventSource` could not send the access token.
+async function* readEvents(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    const events = (rest + chunk.value).split("\n\n");
+    rest = events.pop();
+    for (const event of events) yield JSON.parse(event.slice("data: ".length));
+  }
+}
+
+// Updates a page while it is visible.
 function startLiveUpdates(main) {
-  const stale = document.querySelector("#stale");
-  let events, updatedAt = new Date();
-  const disconnect = () => events?.close();
-  const connect = () => {
+  let connection, updatedAt = new Date();
+  const disconnect = () => connection?.abort();
+  const connect = async () => {
     disconnect();
-    events = new EventSource(main.dataset.live + location.search);
+    connection = new AbortController();
+    const { signal } = connection;
     let updateCount = 0;
-    events.onmessage = ({ data }) => {
-      const next = new DOMParser().parseFromString(`<main>${JSON.parse(data)}</main>`, "text/html").querySelector("main");
-      for (const { name, value } of main.attributes) next.setAttribute(name, value);
-      patchElement(main, next);
-      updatedAt = new Date();
-      document.body.classList.remove("stale");
-      // A browser opens at most six connections to a node, so further pages load only if this one releases its own.
-      if (++updateCount === 3) connect();
-    };
-    events.onerror = () => {
-      stale.textContent = `This node is not responding. The page was last updated at ${updatedAt.toLocaleTimeString()}. Reconnecting.`;
-      document.body.classList.add("stale");
-      // After some kinds of failure, the browser does not reconnect by itself.
-      if (events.readyState === EventSource.CLOSED) setTimeout(connect, 2000);
-    };
+    try {
+      const response = await send(main.dataset.live + location.search, { headers: { Accept: "text/event-stream" }, signal });
+      if (response.status === 401) return location.reload();
+      if (!response.ok) throw new Error(response.statusText);
+      for await (const html of readEvents(response)) {
+        const next = parseHtml(`<main>${html}</main>`).querySelector("main");
+        for (const { name, value } of main.attributes) next.setAttribute(name, value);
+        patchElement(main, next);
+        updatedAt = new Date();
+        document.body.classList.remove("stale");
+        // A browser opens at most six connections to a node, so further pages load only if this one releases its own.
+        if (++updateCount === 3) return connect();
+      }
+    } catch {
+      // A failed stream is treated like one that has ended.
+    }
+    if (signal.aborted) return;
+    document.querySelector("#stale").textContent = `This node is not responding. The page was last updated at ${updatedAt.toLocaleTimeString()}. Reconnecting.`;
+    document.body.classList.add("stale");
+    setTimeout(() => signal.aborted || connect(), 2000);
   };
   document.addEventListener("visibilitychange", () => (document.hidden ? disconnect() : connect()));
   addEventListener("pagehide", disconnect);
@@ -101,17 +128,17 @@ async function submitWrite(form, button) {
   }
   if (body && form.elements.type.value) headers["Content-Type"] = form.elements.type.value;
   try {
-    const send = (level) => fetch(`/v1/kv?key=${key}${ttl}${level}`, { method: body ? "PUT" : "DELETE", headers, body });
-    let response = await send("");
+    const write = (level) => send(`/v1/kv?key=${key}${ttl}${level}`, { method: body ? "PUT" : "DELETE", headers, body });
+    let response = await write("");
     // Without a majority, this node checks the condition by itself. A concurrent write then becomes a sibling.
-    if (response.status === 503 && (await response.clone().json()).type.endsWith(":undecided")) response = await send("&w=1");
+    if (response.status === 503 && (await response.clone().json()).type.endsWith(":undecided")) response = await write("&w=1");
     if (response.ok) location.assign(`/dashboard/key?key=${key}`);
     else if (response.status === 412) {
       const link = Object.assign(document.createElement("a"), { href: `/dashboard/key?key=${key}`, textContent: "Look at it" });
       output.replaceChildren("The key has a value that this page does not show, so nothing was written. ", link, " first.");
     } else output.textContent = (await response.json()).detail;
   } catch {
-    output.textContent = "This node is not responding, so the write may not have been stored. Check the key, or try again.";
+    output.textContent = "This node is not responding, so the write may or may not have been stored. Check the key before you try again.";
   }
 }
 
@@ -124,7 +151,7 @@ async function submitUndo(form) {
   output.textContent = "Working\u2026";
   try {
     do {
-      const response = await fetch(path, { method: "POST", headers, body: JSON.stringify({ ...request, start }) });
+      const response = await send(path, { method: "POST", headers, body: JSON.stringify({ ...request, start }) });
       const result = await response.json();
       problems.push(...(result.problems ?? [result.detail]));
       restored += (result.restored ?? 0) + (result.deleted ?? 0);
@@ -146,7 +173,7 @@ async function changeToken(form, path, request, onSuccess) {
   output.textContent = "";
   button.disabled = true;
   try {
-    const response = await fetch(path, request);
+    const response = await send(path, request);
     if (response.ok) await onSuccess(response);
     else output.textContent = (await response.json()).detail;
   } catch {
@@ -172,7 +199,7 @@ function createToken(form) {
       created.querySelector("pre").textContent = "";
     });
     // A reload would discard the secret, so only the list is replaced.
-    const page = new DOMParser().parseFromString(await (await fetch(location.href)).text(), "text/html");
+    const page = parseHtml(await (await send(location.href)).text());
     document.querySelector("#tokens").replaceChildren(...page.querySelector("#tokens").childNodes);
     revealScriptedElements();
   });
@@ -186,29 +213,114 @@ function revokeToken(form) {
   });
 }
 
+// Saves a value. The browser would follow the link without the access token.
+async function download(link) {
+  link.parentElement.querySelector("output")?.remove();
+  try {
+    const response = await send(link.href);
+    if (!response.ok) throw new Error((await response.json()).detail);
+    // The blob has this page's origin and no sandbox, so it must not have a type that a browser would run.
+    const href = URL.createObjectURL(new Blob([await response.arrayBuffer()], { type: "application/octet-stream" }));
+    Object.assign(document.createElement("a"), { href, download: link.download }).click();
+    setTimeout(() => URL.revokeObjectURL(href), 60_000);
+  } catch (error) {
+    link.after(Object.assign(document.createElement("output"), { textContent: ` The download failed: ${error.message}` }));
+  }
+}
+
+function useSibling(sibling) {
+  const textarea = document.querySelector("#value");
+  textarea.value = sibling.querySelector("pre").textContent;
+  textarea.required = false;
+  copyMetadata(textarea.form, sibling.dataset);
+  textarea.focus();
+}
+
 function revealScriptedElements() {
   for (const element of document.querySelectorAll("[data-script]")) element.hidden = false;
 }
 
-revealScriptedElements();
-// A link from another member's host arrives without the cookie, which is `SameSite=Strict`. A request from this page has it.
-if (location.hash === "#from-member" && document.querySelector("#sign-in")) location.replace("/");
+function startPage() {
+  loadedAt = Date.now();
+  revealScriptedElements();
+  const [form, latest] = ["form[data-put]", "article.value"].map((selector) => document.querySelector(selector));
+  if (form && latest) copyMetadata(form, latest.dataset);
+  const main = document.querySelector("main[data-live]");
+  if (main) startLiveUpdates(main);
+}
+
+function showSignInForm(error = "") {
+  Object.assign(document.querySelector("#sign-in [role=alert]"), { textContent: error, hidden: !error });
+  document.querySelector("#sign-in").hidden = false;
+  document.querySelector("#token").focus();
+}
+
+// Replaces the sign-in page with the page that this URL has for the token.
+async function signIn(token) {
+  if (document.body.ariaBusy) return;
+  document.body.ariaBusy = "true";
+  try {
+    const response = await send(location.href, {}, token);
+    if (response.status === 401) {
+      forgetToken();
+      return showSignInForm("This access token is not valid for this cluster, or it was revoked.");
+    }
+    saveToken(token);
+    if (response.headers.get("Content-Type") === "application/problem+json") return showSignInForm((await response.json()).detail);
+    const page = parseHtml(await response.text());
+    if (!page.querySelector("#main")) throw new Error(`the response has the status ${response.status}`);
+    pageToken = token;
+    document.title = page.title;
+    document.body.replaceWith(page.body);
+    startPage();
+    restoreScrollPosition();
+  } catch (error) {
+    showSignInForm(`The page could not be loaded: ${error.message}.`);
+  } finally {
+    document.body.ariaBusy = null;
+  }
+}
+
+// The content arrives too late for the browser to do this.
+function restoreScrollPosition() {
+  if (history.state) scrollTo(0, history.state.scrollY);
+  else document.getElementById(location.hash.slice(1))?.scrollIntoView();
+  addEventListener("scrollend", () => history.replaceState({ scrollY }, ""));
+}
+
+function signOut() {
+  endAllSessions();
+  location.reload();
+}
+
+// Removes a page whose session has ended, in another tab or while the page was in the browser's back/forward cache.
+function checkSession() {
+  if (!pageToken || pageToken === readToken()) return;
+  document.body.replaceChildren();
+  location.reload();
+}
+
 document.addEventListener("submit", (event) => {
-  const handlers = { writes: submitWrite, undo: submitUndo, createsToken: createToken, revokes: revokeToken };
+  const signsIn = (form) => signIn(form.elements.token.value.trim());
+  const handlers = { writes: submitWrite, undo: submitUndo, createsToken: createToken, revokes: revokeToken, signsIn, signsOut: signOut };
   const kind = Object.keys(handlers).find((name) => name in event.target.dataset);
   if (!kind) return;
   event.preventDefault();
   handlers[kind](event.target, event.submitter);
 });
 document.addEventListener("click", (event) => {
-  if (!event.target.matches(".use")) return;
-  const [textarea, sibling] = [document.querySelector("#value"), event.target.closest("article")];
-  textarea.value = sibling.querySelector("pre").textContent;
-  textarea.required = false;
-  copyMetadata(textarea.form, sibling.dataset);
-  textarea.focus();
+  if (event.target.matches(".use")) useSibling(event.target.closest("article"));
+  if (pageToken && event.target.matches("a[download]")) {
+    event.preventDefault();
+    download(event.target);
+  }
 });
-const [form, latest] = ["form[data-put]", "article.value"].map((selector) => document.querySelector(selector));
-if (form && latest) copyMetadata(form, latest.dataset);
-const main = document.querySelector("main[data-live]");
-if (main) startLiveUpdates(main);
+addEventListener("storage", checkSession);
+addEventListener("pageshow", checkSession);
+
+if (!document.querySelector("#sign-in")) startPage();
+else if (readToken()) signIn(readToken());
+else {
+  showSignInForm();
+  borrowToken(signIn);
+}

@@ -40,7 +40,6 @@ pub(crate) async fn follow<S: Service>(
     let on_upgrade = take_upgrade(&mut parts).ok_or_else(|| describe_seed(upgrade_required(), &app))?;
     let features = list_header_items(&parts.headers, HeaderName::from_static(FOLLOW_FEATURES_HEADER));
     let features = features.take(FEATURES_MAX).map(str::to_owned).collect();
-    // The cookie is ignored, because a browser is never a follower.
     let accept = app.service.admit_follower(bearer_token(&parts.headers)?, features).await?;
     let websocket_accept = websocket_accept_value(&parts);
     let is_websocket = websocket_accept.is_some();

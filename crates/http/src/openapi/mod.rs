@@ -11,9 +11,10 @@ pub(crate) mod parameters;
 pub(crate) const DOCUMENT: &str = include_str!("openapi.json");
 
 /// The name, media type and content of each file under `/docs/`. `pages/` contains the required files of
-/// Swagger UI 5.32.6 and the script that initializes it.
-pub(crate) const DOCS_FILES: [(&str, &str, &str); 4] = [
+/// Swagger UI 5.32.6 and the script that initializes it, which uses the dashboard's session.
+pub(crate) const DOCS_FILES: [(&str, &str, &str); 5] = [
     ("index.html", "text/html", include_str!("pages/index.html")),
+    ("session.js", "text/javascript", include_str!("../dashboard/session.js")),
     ("swagger-initializer.js", "text/javascript", include_str!("pages/swagger-initializer.js")),
     ("swagger-ui-bundle.js", "text/javascript", include_str!("pages/swagger-ui-bundle.js")),
     ("swagger-ui.css", "text/css", include_str!("pages/swagger-ui.css")),

@@ -24,7 +24,7 @@ use crate::dashboard;
 use crate::handlers::{forward, watch};
 use crate::headers::TRACE_PARENT;
 use crate::problem::{Problem, ProblemKind, overloaded, redact_problem};
-use crate::request::access::AuthRequirement;
+use crate::request::access::{AuthRequirement, cookie_deletions};
 use crate::request::body::SharedBody;
 use crate::request::extensions::{AdmittedRequest, ClientInfo};
 use crate::request::host::check_single_host_header;
@@ -58,6 +58,7 @@ pub(crate) async fn handle_request<S: Service>(
     let timer = app.metrics.start_timer(kind);
     let request_info = RequestInfo::from_parts(&parts);
     let client_is_event_source = route.serves_event_source() && watch::accepts_event_stream(&parts);
+    let cookie_deletions = cookie_deletions(&parts.headers);
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let mut body = (!body.is_end_stream()).then(|| SharedBody::new(body, ClientInfo::requester(&parts)));
     let result = AssertUnwindSafe(admit_and_run(app, route, parts, &mut body, handler)).catch_unwind().await;
@@ -74,10 +75,13 @@ pub(crate) async fn handle_request<S: Service>(
         // A browser's `EventSource` stops reconnecting after an error status. A temporary error is therefore
         // sent as an event instead, so that the browser retries.
         let retry_event = if client_is_event_source { watch::retry_event_response(&problem) } else { None };
-        retry_event.unwrap_or_else(|| problem.into_http_response(&request_info.uri))
+        retry_event.unwrap_or_else(|| problem.into_http_response(&request_info.method, &request_info.uri))
     });
     if matches!(request_info.method, Method::GET | Method::HEAD) {
         default_to_no_store(response.headers_mut());
+    }
+    for deletion in cookie_deletions {
+        response.headers_mut().append(header::SET_COOKIE, deletion);
     }
     let micros = timer.finish(response.status()).as_micros() as u64;
     if let Some(span_guard) = span_guard {
@@ -110,13 +114,10 @@ async fn admit_and_run<S: Service>(
     forward::check_cluster(app, &parts.headers)?;
     forward::check_current(app, forward::requires_majority(&parts.headers))?;
     // The service has a separate limit for watches and long polls (`Wait`).
-    let needs_request_permit = !matches!(route.auth, AuthRequirement::Probe | AuthRequirement::SignIn)
+    let needs_request_permit = route.auth != AuthRequirement::Probe
         && !matches!(route.kind(&parts), RequestKind::Watch | RequestKind::Wait);
-    let mut permit = match route.auth {
-        AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),
-        _ if !needs_request_permit => None,
-        _ => Some(try_acquire_permit(&app.options.limits.permits)?),
-    };
+    let mut permit =
+        if needs_request_permit { Some(try_acquire_permit(&app.options.limits.permits)?) } else { None };
     let access = match app.authorize(route.auth, &parts).await {
         // The dashboard asks the user to sign in instead of returning an error.
         Err(problem) if route.auth == AuthRequirement::DashboardPage => {
@@ -136,8 +137,7 @@ async fn admit_and_run<S: Service>(
     };
     // If the request has a body, the permit moves into the body. The body can then release the permit
     // while the upload is stalled.
-    if needs_request_permit
-        && let Some(body) = body
+    if let Some(body) = body
         && let Some(permit) = permit.take()
     {
         body.attach_permit(permit, share.take());

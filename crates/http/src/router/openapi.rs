@@ -133,7 +133,7 @@ fn auth_problems(path: &str, method: &HttpMethod) -> &'static [ProblemKind] {
     };
     let route = ROUTES.iter().find(|route| route.documented_path == Some(path) && route.method == method);
     match route.map(|route| route.auth) {
-        None | Some(AuthRequirement::Public | AuthRequirement::Probe | AuthRequirement::SignIn) => &[],
+        None | Some(AuthRequirement::Public | AuthRequirement::Probe) => &[],
         Some(AuthRequirement::AnyAccessToken) => &[ProblemKind::Unauthorized],
         Some(AuthRequirement::KeyAccess | AuthRequirement::DashboardPage) => &[
             ProblemKind::Unauthorized,

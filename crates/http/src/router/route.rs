@@ -60,6 +60,6 @@ impl Route {
     /// Returns whether browsers may connect to this route with an `EventSource`, which reconnects
     /// automatically.
     pub fn serves_event_source(&self) -> bool {
-        self.kind == RequestKind::Watch || self.auth == AuthRequirement::DashboardPage
+        self.kind == RequestKind::Watch
     }
 }

@@ -46,8 +46,6 @@ macro_rules! routes {
 routes! {
     GET    "/"                     DashboardPage  Cluster     dashboard::dashboard::<S>;
     GET    "/dashboard/{page}"     DashboardPage  Cluster     dashboard::dashboard::<S>, undocumented();
-    GET    "/dashboard/sign-in"    SignIn         Cluster     dashboard::sign_in_page, undocumented();
-    POST   "/dashboard/sign-in"    SignIn         Cluster     dashboard::sign_in::<S>, undocumented();
     // The key is the whole rest of the path. The OpenAPI document shows the path without the router's
     // wildcard syntax.
     PUT    "/v1/kv/{*key}"         KeyAccess      Put         kv::put::<S>, documented_as("/v1/kv/{key}");

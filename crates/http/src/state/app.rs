@@ -19,10 +19,6 @@ use crate::request::host::AllowedHosts;
 use crate::state::audit::AuditLog;
 use crate::state::metrics::RequestMetrics;
 
-/// The maximum number of concurrent sign-in requests. Anyone can send them without authentication, so they
-/// have a separate limit and cannot use up the permits of other requests.
-const SIGN_INS_MAX: usize = 16;
-
 /// The maximum number of concurrent [streams](Resource::Streams). A streaming listing buffers a few pages of keys.
 pub const STREAMS_MAX: usize = 64;
 
@@ -46,8 +42,6 @@ pub struct RouterOptions {
     pub ready_when_isolated: bool,
     /// Makes `/readyz` return 503 during a drain.
     pub client_drain: ClientDrain,
-    /// Whether the API is served over HTTPS. If so, the access token cookie is restricted to HTTPS.
-    pub https: bool,
     /// The limits on concurrent requests and their memory. Health probes, watches and long polls need no permit.
     pub limits: RequestLimits,
     /// The maximum time between two chunks of a request body.
@@ -68,7 +62,6 @@ impl Default for RouterOptions {
             ready_when_isolated: true,
             zone: None,
             client_drain: ClientDrain::default(),
-            https: false,
             limits: RequestLimits::default(),
             body_idle_timeout: Duration::from_secs(30),
             body_total_timeout: Duration::from_secs(120),
@@ -85,7 +78,6 @@ pub(crate) struct App<S> {
     pub auth_failure_throttle: LogThrottle,
     pub discovery_throttle: LogThrottle,
     pub audit_log: AuditLog,
-    pub sign_in_permits: Arc<Semaphore>,
     stream_permits: Arc<Semaphore>,
     admin_stream_permits: Arc<Semaphore>,
     pub metrics: RequestMetrics,
@@ -117,7 +109,6 @@ impl<S: Service> App<S> {
             auth_failure_throttle: LogThrottle::new(AUTH_FAILURE_LOG_INTERVAL),
             discovery_throttle: LogThrottle::new(DISCOVERY_LOG_INTERVAL),
             audit_log: AuditLog::default(),
-            sign_in_permits: Arc::new(Semaphore::new(SIGN_INS_MAX)),
             stream_permits: Arc::new(Semaphore::new(STREAMS_MAX)),
             admin_stream_permits: Arc::new(Semaphore::new(ADMIN_STREAMS_MAX)),
             metrics: RequestMetrics::default(),
@@ -138,7 +129,7 @@ impl<S: Service> App<S> {
         }
         match (required, self.authenticate(parts).await) {
             // These routes need no access token, so an invalid one is ignored.
-            (AuthRequirement::Public | AuthRequirement::Probe | AuthRequirement::SignIn, auth_result) => {
+            (AuthRequirement::Public | AuthRequirement::Probe, auth_result) => {
                 Ok(auth_result.unwrap_or_else(|_| self.service.unauthenticated_access()))
             }
             (AuthRequirement::Admin, auth_result) => {
@@ -161,7 +152,7 @@ impl<S: Service> App<S> {
     }
 
     async fn authenticate(&self, parts: &Parts) -> Result<Access, Problem> {
-        match access::extract_access_token(parts, self.options.https)? {
+        match access::bearer_token(&parts.headers)? {
             Some(access_token) => Ok(self.service.authenticate(access_token).await?),
             None => Ok(self.service.unauthenticated_access()),
         }

@@ -1,14 +1,11 @@
 //! Tests authentication and authorization on a node that requires access tokens.
 
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
-use futures_util::future::{Either, join_all, select};
-use futures_util::stream::pending;
-use http_api::{RequestLimits, RouterOptions};
+use http_api::RouterOptions;
 use test_support::router::TestApi;
 use tower::ServiceExt;
 
@@ -223,33 +220,6 @@ async fn long_poll_returns_401_after_access_token_is_revoked() {
 }
 
 #[tokio::test]
-async fn slow_sign_ins_hold_no_request_permits_and_cross_site_sign_in_is_forbidden() {
-    let api = TestApi::with_access_tokens(RouterOptions {
-        limits: RequestLimits::new(1, usize::MAX),
-        ..RouterOptions::default()
-    });
-    let stalled_body = || Body::from_stream(pending::<Result<&str, Infallible>>());
-    let form_headers = [("content-type", "application/x-www-form-urlencoded")];
-    let stalled_sign_ins =
-        join_all((0..20).map(|_| api.call("POST", "/dashboard/sign-in", &form_headers, stalled_body())));
-    let request = api.call_as("root", "GET", "/v1/kv?prefix=app/", "");
-    match select(Box::pin(stalled_sign_ins), Box::pin(request)).await {
-        Either::Right((response, _)) => assert_eq!(response.status, 200),
-        Either::Left(_) => panic!("the stalled sign-ins finished first"),
-    }
-    for (name, value, status) in [
-        ("sec-fetch-site", "cross-site", 403),
-        ("sec-fetch-site", "same-origin", 303),
-        ("origin", "https://evil.example", 403),
-        ("origin", "http://n1.example:7710", 303),
-    ] {
-        let headers = [form_headers[0], (name, value), ("host", "n1.example:7710")];
-        let response = api.call("POST", "/dashboard/sign-in", &headers, "token=web").await;
-        assert_eq!(response.status.as_u16(), status, "{name}: {value}");
-    }
-}
-
-#[tokio::test]
 async fn lists_creates_and_revokes_access_tokens() {
     let api = api_with_auth();
     let list = api.call_as("root", "GET", "/v1/tokens", "").await.json();
@@ -275,28 +245,18 @@ async fn dashboard_streams_ask_for_a_token() {
 }
 
 #[tokio::test]
-async fn sign_in_sets_http_only_same_site_cookie() {
+async fn token_in_a_cookie_is_refused_and_deleted() {
     let api = api_with_auth();
-    let form_headers = [("content-type", "application/x-www-form-urlencoded")];
-    assert!(api.get("/dashboard/sign-in").await.text().contains("type=\"password\""));
-    let rejected = api.call("POST", "/dashboard/sign-in", &form_headers, "token=guessed").await;
-    assert_eq!((rejected.status.as_u16(), rejected.header("set-cookie")), (401, None));
-    assert!(rejected.header("www-authenticate").unwrap().starts_with("Bearer"));
-    assert!(!rejected.text().contains("guessed"), "{}", rejected.text());
-    let signed_in = api.call("POST", "/dashboard/sign-in", &form_headers, "token=web").await;
-    assert_eq!((signed_in.status.as_u16(), signed_in.header("location")), (303, Some("/")));
-    let cookie = signed_in.header("set-cookie").unwrap().to_owned();
-    assert_eq!(cookie, "mangrove-token=web; Path=/; HttpOnly; SameSite=Strict");
-    let cookie = cookie.split(';').next().unwrap();
-    let page = api.call("GET", "/", &[("cookie", cookie)], "").await;
-    assert!(page.status == 200 && page.text().contains("Sign out"), "{}", page.text());
-    assert_eq!(api.call("GET", "/v1/kv?prefix=app/", &[("cookie", cookie)], "").await.status, 200);
-    let signed_out = api.call("POST", "/dashboard/sign-in", &form_headers, "token=").await;
-    assert!(signed_out.header("set-cookie").unwrap().contains("Max-Age=0"));
-    let https_api = TestApi::with_access_tokens(RouterOptions { https: true, ..RouterOptions::default() });
-    let signed_in = https_api.call("POST", "/dashboard/sign-in", &form_headers, "token=web").await;
-    let cookie = signed_in.header("set-cookie").unwrap();
-    assert!(cookie.starts_with("__Host-mangrove-token=web; Path=/;") && cookie.ends_with("; Secure"));
+    for (cookie, deletion) in [
+        ("a=é; mangrove-token=web", Some("mangrove-token=; Path=/; Max-Age=0")),
+        ("__Host-mangrove-token=web", Some("__Host-mangrove-token=; Path=/; Max-Age=0; Secure")),
+        ("x-mangrove-token=web; mangrove-tokens=1", None),
+    ] {
+        for path in ["/", "/dashboard/live", "/v1/kv?prefix=app/"] {
+            let response = api.call("GET", path, &[("cookie", cookie)], "").await;
+            assert_eq!((response.status.as_u16(), response.header("set-cookie")), (401, deletion), "{path}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -87,7 +87,7 @@ async fn escapes_keys_values_and_content_types() {
         assert!(page.contains("&lt;script&gt;") || page.contains("%3Cscript%3E"), "{path}: {page}");
         assert!(!page.contains("<img"), "{path}: {page}");
         assert_eq!(page.matches("<textarea").count(), page.matches("</textarea>").count(), "{path}: {page}");
-        assert_eq!(page.matches("<script").count(), 1, "{path}: {page}");
+        assert_eq!(page.matches("<script").count(), 2, "{path}: {page}");
     }
 }
 

@@ -312,8 +312,7 @@ async fn address_over_connection_limit_gets_503() {
     assert!(second.closes_within(TEST_TIMEOUT).await);
 }
 
-/// Each open page with live updates uses one of its address's connections. A browser's `EventSource` never
-/// reconnects after a 503, so it gets a retry event instead.
+/// A browser's `EventSource` never reconnects after a 503, so it gets a retry event instead.
 #[tokio::test]
 async fn event_source_over_connection_limit_gets_retry_event() {
     let options = ServeOptions { connections_per_address_max: 1, ..without_eviction() };
@@ -321,7 +320,7 @@ async fn event_source_over_connection_limit_gets_retry_event() {
     let mut first = server.connect().await;
     first.send("GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert_eq!(first.read_response().await.unwrap().status, 200);
-    for path in ["/v1/watch?prefix=a", "/dashboard/live"] {
+    for path in ["/v1/watch?prefix=a", "/v1/watch?prefix=b&initial=true"] {
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\n\r\n");
         let mut second = server.connect().await;
         second.send(request).await;
