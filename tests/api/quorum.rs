@@ -82,7 +82,7 @@ fn write_that_misses_quorum_still_replicates_later() {
     assert_problem(&write_response, 503, "too-few-copies");
     assert_eq!(
         (write_response.header("mangrove-copies"), write_response.header("retry-after")),
-        (Some("1"), Some("1"))
+        (Some("1"), None)
     );
     assert_eq!(api3.get_text("k").as_deref(), Some("v"), "the write must not be rolled back");
     assert_problem(&read_response, 503, "too-few-answers");

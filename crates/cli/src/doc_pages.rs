@@ -85,7 +85,7 @@ Every error response is a problem document (RFC 9457) with the content type `app
 - `type` and `status` are part of the API, so programs can rely on them. The types below omit the prefix `urn:mangrove:problem:`.
 - `title` and `detail` are human-readable. `detail` explains what to do.
 - `instance` is the path and query of the request. It is omitted if it is longer than 2,048 bytes.
-- Every temporary 503 has a `Retry-After` header, in seconds. Only `writes-stopped` and `outcome-unknown` have none.
+- A 503 has a `Retry-After` header, in seconds, if the request is a read or the type is marked \"no\" below. Let a library repeat a write only after a response with that header.
 
 ## What to retry
 

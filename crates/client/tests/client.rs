@@ -343,7 +343,7 @@ async fn maps_rejections_to_typed_errors() {
     let timed_out = expect_problem(client.put(&key, "v").await.unwrap_err());
     assert_eq!(
         (timed_out.slug(), timed_out.stored_nothing(), timed_out.retry_after_s),
-        ("timed-out", false, Some(1))
+        ("timed-out", false, None)
     );
     node.fake.inject_failure(InjectedFailure::Panic);
     assert_eq!(expect_problem(client.get(&key).await.unwrap_err()).status, 500);

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use api::PROBLEM_TYPE_PREFIX;
 use axum::body::Body;
 use axum::http::uri::Uri;
-use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use model::Key;
 use serde::Serialize;
@@ -72,11 +72,6 @@ impl Problem {
         header.and_then(|(_, value)| value.to_str().ok())
     }
 
-    /// Creates a problem for a temporary condition, with `Retry-After: 1`.
-    pub fn retryable(kind: ProblemKind, detail: impl Into<Cow<'static, str>>) -> Self {
-        Problem::new(kind, detail).with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
-    }
-
     /// Creates a problem for a bug in the node. `reason` is only logged.
     pub fn internal(reason: impl Into<String>) -> Self {
         let detail = "This node failed unexpectedly, and a write may or may not have been stored. Read the \
@@ -104,7 +99,7 @@ impl Problem {
     }
 
     /// Builds the final response, with `uri` as the document's `instance`.
-    pub fn into_http_response(self, uri: &Uri) -> Response {
+    pub fn into_http_response(self, method: &Method, uri: &Uri) -> Response {
         let target = uri.path_and_query().map(|target| target.as_str());
         let instance = target.filter(|target| target.len() <= INSTANCE_BYTES_MAX).map(str::to_owned);
         let document =
@@ -116,8 +111,18 @@ impl Problem {
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         headers.extend(self.headers);
+        if self.kind.status() == StatusCode::SERVICE_UNAVAILABLE && is_safe_to_repeat(method, Some(self.kind))
+        {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
         response
     }
+}
+
+/// Returns whether a failed request has certainly changed nothing. Only its response may have `Retry-After`, on which
+/// libraries such as urllib3 repeat a PUT or DELETE. `kind` is `None` if the response has no known problem type.
+pub(crate) fn is_safe_to_repeat(method: &Method, kind: Option<ProblemKind>) -> bool {
+    method.is_safe() || kind.is_some_and(|kind| kind.stored() == NOT_STORED)
 }
 
 /// Passes the problem to the middleware in a response extension. The middleware logs, counts and serializes
@@ -135,7 +140,7 @@ impl From<ServiceError> for Problem {
     fn from(error: ServiceError) -> Self {
         use ProblemKind as Kind;
         match error {
-            ServiceError::NotReady { reason } => Problem::retryable(
+            ServiceError::NotReady { reason } => Problem::new(
                 Kind::NotReady,
                 format!(
                     "{} Nothing was read or stored; try again, or use another node.",
@@ -222,7 +227,7 @@ impl From<ServiceError> for Problem {
             ServiceError::AccessDenied(error) => error.into(),
             ServiceError::InvalidRequest(error) => error.into(),
             ServiceError::AdminActionRefused { kind, detail } => Problem::new(kind.into(), detail),
-            ServiceError::Timeout { reason } => Problem::retryable(
+            ServiceError::Timeout { reason } => Problem::new(
                 Kind::Timeout,
                 format!(
                     "{} The operation may still complete: check its state before you try again.",
@@ -351,7 +356,7 @@ fn quorum_problem(error: &ServiceError) -> Problem {
                  read or stored; ask for fewer members, or use 'quorum' or 'all'."
             ),
         ),
-        ServiceError::TooFewMembers { required, live, members } => Problem::retryable(
+        ServiceError::TooFewMembers { required, live, members } => Problem::new(
             Kind::TooFewMembers,
             format!(
                 "The request requires {required} members, but only {live} of {members} are reachable from \
@@ -363,12 +368,12 @@ fn quorum_problem(error: &ServiceError) -> Problem {
             "The write requires two zones, but the members are in fewer. Nothing was stored; add a member with another \
              --zone, or use another level.",
         ),
-        ServiceError::TooFewZones { is_permanent: false } => Problem::retryable(
+        ServiceError::TooFewZones { is_permanent: false } => Problem::new(
             Kind::TooFewMembers,
             "The write requires two zones, but fewer are reachable from this node. Nothing was stored; try again, or \
              use another level.",
         ),
-        ServiceError::TooFewCopies { stored, required, counts_zones } => Problem::retryable(
+        ServiceError::TooFewCopies { stored, required, counts_zones } => Problem::new(
             Kind::TooFewCopies,
             format!(
                 "The write timed out after it was stored by {stored} of the {required} {} required. It \
@@ -378,14 +383,14 @@ fn quorum_problem(error: &ServiceError) -> Problem {
             ),
         )
         .with_header(COPIES, HeaderValue::from(*stored)),
-        ServiceError::TooFewResponses { responded, required } => Problem::retryable(
+        ServiceError::TooFewResponses { responded, required } => Problem::new(
             Kind::TooFewResponses,
             format!(
                 "The request must read from {required} members, but only {responded} responded in time. Nothing \
                  was stored; try again with a longer 'timeout', or ask for fewer members."
             ),
         ),
-        ServiceError::Undecided => Problem::retryable(
+        ServiceError::Undecided => Problem::new(
             Kind::Undecided,
             "A majority of the members must decide this request, but too few have voted. Nothing was stored. The others \
              may be down, cut off or out of disk space. A member that has just joined or lost data counts only once all \
@@ -397,7 +402,7 @@ fn quorum_problem(error: &ServiceError) -> Problem {
             "No majority of the members has confirmed this write in time. The write takes effect once, possibly \
              much later, or never. Read the key with r=linearizable before you write again.",
         ),
-        _ => Problem::retryable(
+        _ => Problem::new(
             Kind::ContextNotReplicated,
             "This node does not yet have all writes that the Mangrove-Context covers, and neither does any \
              reachable member. Try again with a longer 'timeout', use the node that issued the context \
@@ -437,14 +442,14 @@ fn limit_problem(error: &ServiceError) -> Problem {
                  status` shows which member. Write to another key. This key can still be deleted."
             ),
         ),
-        ServiceError::ShareReached(error) => Problem::retryable(
+        ServiceError::ShareReached(error) => Problem::new(
             Kind::Overloaded,
             format!(
                 "{} Use less at a time, use another node, or try again later.",
                 to_sentence(&error.to_string())
             ),
         ),
-        ServiceError::TooManyWatches { limit } => Problem::retryable(
+        ServiceError::TooManyWatches { limit } => Problem::new(
             Kind::Overloaded,
             format!(
                 "This node has reached its limit of {limit} watches and waiting reads. Use another node, or \
@@ -524,7 +529,7 @@ fn access_token_problem(error: &ServiceError) -> Problem {
                 excerpt(name)
             ),
         ),
-        ServiceError::NoMajorityForAccessToken => Problem::retryable(
+        ServiceError::NoMajorityForAccessToken => Problem::new(
             Kind::TooFewMembers,
             "Creating, rotating or importing a token needs a majority of the members, because this one may have \
              missed a revocation. No token was stored; try again at a member that reaches a majority.",
@@ -572,9 +577,12 @@ fn member_problem(error: &ServiceError) -> Problem {
 pub(crate) fn redact_problem(mut problem: Problem, is_admin: bool) -> Problem {
     if !is_admin && matches!(problem.kind, ProblemKind::NotReady | ProblemKind::WritesStopped) {
         let reason = service::public_reason(&problem.detail).unwrap_or(REDACTED_DETAIL);
-        problem.detail =
-            format!("This node cannot serve the request now. {reason} Try again, or use another node.")
-                .into();
+        let advice = if problem.kind.stored() == NOT_STORED {
+            "Try again, or use another node."
+        } else {
+            "A write may still take effect, so read the key at another node before you write again."
+        };
+        problem.detail = format!("This node cannot serve the request now. {reason} {advice}").into();
     }
     problem
 }
@@ -658,7 +666,7 @@ pub(crate) fn bad_ttl(reason: &str) -> Problem {
 pub(crate) fn overloaded() -> Problem {
     let detail = "This node has reached its limit of concurrent requests. Nothing was read or stored; try \
         again, or use another node.";
-    Problem::retryable(ProblemKind::Overloaded, detail)
+    Problem::new(ProblemKind::Overloaded, detail)
 }
 
 pub(crate) fn value_too_large(limit_bytes: usize) -> Problem {
@@ -962,7 +970,7 @@ kinds! {
     /// did.
     TooFewCopies SERVICE_UNAVAILABLE "too-few-copies" "Stored, but not by enough members" STORED
         "No action is needed: the write is not rolled back and will reach the other members. To confirm, \
-         read with `r`. With `w=two-zones`, repeat the write.";
+         read with `r`. With `w=two-zones`, repeat the write, unless it is an increment or has a condition.";
     /// Too few members responded before the timeout to a read with `r`, or to the read that precedes a write.
     TooFewResponses SERVICE_UNAVAILABLE "too-few-answers" "Too few members responded" NOT_STORED
         "Try again with a longer `timeout`, or a smaller `r` or `w`.";

@@ -102,7 +102,7 @@ pub(crate) async fn revoke<S: Service>(
 
 fn revocation_problem(error: ServiceError) -> Problem {
     match error {
-        ServiceError::TooFewMembers { .. } | ServiceError::TooFewResponses { .. } => Problem::retryable(
+        ServiceError::TooFewMembers { .. } | ServiceError::TooFewResponses { .. } => Problem::new(
             ProblemKind::TooFewMembers,
             "This member reaches no majority, so the token may still be valid at other members. Revoke it there, \
              or try again later.",

@@ -82,7 +82,7 @@ pub(crate) async fn ready<S: Service>(
         Readiness::CatchingUp(reason) | Readiness::NotReady(reason) => reason,
     };
     let detail = format!("{} Try again, or use another node.", to_sentence(&not_ready_reason));
-    Err(Problem::retryable(ProblemKind::NotReady, detail))
+    Err(Problem::new(ProblemKind::NotReady, detail))
 }
 
 /// Returns this node's progress in leaving the cluster. If the node is not leaving, returns the members that

@@ -23,8 +23,8 @@ use service::{
 use crate::headers::{
     CLUSTER, CONSISTENCY, CONTEXT, HOPS, IMPORT, TRACE_PARENT, UNLESS_PREFIX, list_header_items,
 };
-use crate::problem::{Problem, ProblemKind};
-use crate::request::access::extract_access_token;
+use crate::problem::{Problem, ProblemKind, is_safe_to_repeat};
+use crate::request::access::bearer_token;
 use crate::request::extensions::AdmittedRequest;
 use crate::request::options::single_header;
 use crate::request::target::without_param;
@@ -134,7 +134,7 @@ ServiceError::Timeout { mut reason } => {
 // The reason can contain the URL of the seed, which only admins may see.
 if !access.is_admin() && service::public_reason(&reason) != Some(reason.as_str()) { reason = "this follower forwarded the request, but received no response".into(); }
 match self.parts.method.is_safe() {
-true => Problem::retryable(ProblemKind::Timeout, service::to_sentence(&reason) + " Try again."),
+true => Problem::new(ProblemKind::Timeout, service::to_sentence(&reason) + " Try again."),
 false => ServiceError::Timeout { reason }.into(),
 }
 }
@@ -156,7 +156,7 @@ format!("A follower forwards at most {limit_bytes} bytes of a response. Send the
         let via = if self.parts.version == Version::HTTP_10 { "1.0 mangrove" } else { "1.1 mangrove" };
         headers.push((header::VIA.to_string(), via.into()));
         // If this node requires tokens, it has already rejected a malformed `Authorization` header.
-        if let Ok(Some(access_token)) = extract_access_token(self.parts, self.app.options.https) {
+        if let Ok(Some(access_token)) = bearer_token(&self.parts.headers) {
             headers.push((header::AUTHORIZATION.to_string(), format!("Bearer {access_token}").into()));
         }
         Ok(headers)
@@ -166,10 +166,15 @@ format!("A follower forwards at most {limit_bytes} bytes of a response. Send the
     pub fn relay(&self, forwarded: ForwardedResponse) -> Result<Response, Problem> {
         let status = StatusCode::from_u16(forwarded.status)
             .map_err(|_| Problem::internal("the response to a forwarded request has an invalid status"))?;
-        if let Some(kind) = problem_kind(&forwarded) {
+        let kind = problem_kind(&forwarded);
+        if let Some(kind) = kind {
             self.app.metrics.record_problem(kind);
         }
         let mut headers = end_to_end_headers(forwarded.headers);
+        // The response may come from a proxy in front of the seed, which cannot know what was stored.
+        if status.is_server_error() && !is_safe_to_repeat(&self.parts.method, kind) {
+            headers.remove(header::RETRY_AFTER);
+        }
         let body = if self.parts.method == Method::HEAD || status == StatusCode::NOT_MODIFIED {
             empty_body_without_length()
         } else {

@@ -41,7 +41,7 @@ impl ClientInfo {
     pub fn check_connection_limit(parts: &Parts) -> Result<(), Problem> {
         match parts.extensions.get::<ClientInfo>() {
             Some(ClientInfo { over_connection_limit: true, .. }) => {
-                Err(Problem::retryable(ProblemKind::Overloaded, TOO_MANY_CONNECTIONS_DETAIL))
+                Err(Problem::new(ProblemKind::Overloaded, TOO_MANY_CONNECTIONS_DETAIL))
             }
             _ => Ok(()),
         }

@@ -81,33 +81,32 @@ async fn forwards_writes_once_and_waits_for_their_result() {
 async fn forwards_only_the_access_token_and_the_end_to_end_headers() {
     let pair = Pair::with_access_tokens();
     let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
-    for credentials in [("authorization", "Bearer web"), ("cookie", "other=1; mangrove-token=web")] {
-        let headers = [
-            credentials,
-            ("content-type", "text/plain"),
-            ("if-none-match", "\"x\""),
-            ("if-none-match", "\"y\""),
-            ("accept", "*/*"),
-            ("traceparent", trace),
-            ("connection", "keep-alive"),
-            ("expect", "100-continue"),
-            ("x-other", "1"),
-            ("via", "1.0 proxy"),
-        ];
-        assert!(pair.follower.call("PUT", "/v1/kv/app/web/a", &headers, "1").await.status.is_success());
-        let expected = [
-            "accept: */*",
-            "authorization: Bearer web",
-            "content-type: text/plain",
-            "if-none-match: \"x\"",
-            "if-none-match: \"y\"",
-            "mangrove-hops: 1",
-            &format!("traceparent: {trace}"),
-            "via: 1.0 proxy",
-            "via: 1.1 mangrove",
-        ];
-        assert_eq!(header_lines(&pair.take_requests()[0]), expected);
-    }
+    let headers = [
+        ("authorization", "Bearer web"),
+        ("cookie", "other=1"),
+        ("content-type", "text/plain"),
+        ("if-none-match", "\"x\""),
+        ("if-none-match", "\"y\""),
+        ("accept", "*/*"),
+        ("traceparent", trace),
+        ("connection", "keep-alive"),
+        ("expect", "100-continue"),
+        ("x-other", "1"),
+        ("via", "1.0 proxy"),
+    ];
+    assert!(pair.follower.call("PUT", "/v1/kv/app/web/a", &headers, "1").await.status.is_success());
+    let expected = [
+        "accept: */*",
+        "authorization: Bearer web",
+        "content-type: text/plain",
+        "if-none-match: \"x\"",
+        "if-none-match: \"y\"",
+        "mangrove-hops: 1",
+        &format!("traceparent: {trace}"),
+        "via: 1.0 proxy",
+        "via: 1.1 mangrove",
+    ];
+    assert_eq!(header_lines(&pair.take_requests()[0]), expected);
 }
 
 #[tokio::test]
@@ -161,15 +160,35 @@ async fn does_not_relay_hop_by_hop_headers() {
         ("x-private", "1"),
         ("transfer-encoding", "chunked"),
         ("content-length", "99"),
-        ("retry-after", "7"),
+        ("x-public", "7"),
     ];
     let headers = headers.map(|(name, value)| (name.to_owned(), Bytes::from(value))).into();
     let response = ForwardedResponse { status: 502, headers, body: "proxy".into() };
     *pair.forwarder.next_outcome.lock().unwrap() = Some(Ok(response));
     let response = pair.follower.put("/v1/kv/a", "1").await;
     assert_eq!((response.status.as_u16(), response.text().as_str()), (502, "proxy"));
-    assert_eq!((response.header("retry-after"), response.header("content-length")), (Some("7"), Some("5")));
+    assert_eq!((response.header("x-public"), response.header("content-length")), (Some("7"), Some("5")));
     assert_eq!(response.headers.len(), 2, "{:?}", response.headers);
+}
+
+#[tokio::test]
+async fn relays_retry_after_only_if_nothing_was_stored() {
+    let pair = Pair::new();
+    let problem = |slug: &str| {
+        format!(r#"{{"type": "urn:mangrove:problem:{slug}", "title": "", "status": 503, "detail": ""}}"#)
+    };
+    for (method, target, body, expected) in [
+        ("PUT", "/v1/kv/a", problem("overloaded"), Some("7")),
+        ("PUT", "/v1/kv/a", problem("too-few-copies"), None),
+        ("DELETE", "/v1/kv/a", "proxy".to_owned(), None),
+        ("GET", "/v1/kv/a?r=2", "proxy".to_owned(), Some("7")),
+    ] {
+        let headers = vec![("retry-after".to_owned(), Bytes::from("7"))];
+        let response = ForwardedResponse { status: 503, headers, body: body.into() };
+        *pair.forwarder.next_outcome.lock().unwrap() = Some(Ok(response));
+        let response = pair.follower.call(method, target, &[], "").await;
+        assert_eq!(response.header("retry-after"), expected, "{method} {}", response.text());
+    }
 }
 
 #[tokio::test]
@@ -184,6 +203,7 @@ async fn distinguishes_an_unsent_request_from_an_unknown_outcome() {
         *pair.forwarder.next_outcome.lock().unwrap() = Some(Err(timeout));
         let unknown = put().await;
         unknown.assert_problem(503, "timed-out");
+        assert_eq!([&unsent, &unknown].map(|response| response.header("retry-after")), [Some("1"), None]);
         assert_eq!([unsent, unknown].map(|response| response.text().contains("seed.example")), [sees_url; 2]);
         assert_eq!(pair.take_requests().len(), 2, "a request is never sent again");
     }

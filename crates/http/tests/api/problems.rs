@@ -230,14 +230,14 @@ async fn maps_every_service_error_to_problem() {
             ServiceError::TooFewCopies { stored: 1, required: 2, counts_zones: false },
             503,
             "too-few-copies",
-            Some("1"),
+            None,
         ),
         (ServiceError::TooFewResponses { responded: 1, required: 2 }, 503, "too-few-answers", Some("1")),
         (ServiceError::Undecided, 503, "undecided", Some("1")),
         // A client library or a proxy could take `Retry-After` as a request to repeat the write.
         (ServiceError::OutcomeUnknown, 503, "outcome-unknown", None),
         (ServiceError::ContextNotReplicated, 503, "not-seen-yet", Some("1")),
-        (ServiceError::Timeout { reason: owned("The disk is slow.") }, 503, "timed-out", Some("1")),
+        (ServiceError::Timeout { reason: owned("The disk is slow.") }, 503, "timed-out", None),
         (ServiceError::Internal { reason: owned("secret") }, 500, "internal", None),
     ];
     for (error, status, slug, retry_after) in cases {
@@ -247,8 +247,32 @@ async fn maps_every_service_error_to_problem() {
         {
             let response = api.call(method, target, &[], "v").await;
             let document = response.assert_problem(status, slug);
-            assert_eq!(response.header("retry-after"), retry_after, "{slug}");
+            let expected = if method == "GET" && status == 503 { Some("1") } else { retry_after };
+            assert_eq!(response.header("retry-after"), expected, "{method} {slug}");
             assert!(!document.to_string().contains("secret"), "the internal reason leaked to the client");
+        }
+    }
+}
+
+#[tokio::test]
+async fn write_that_may_be_stored_is_never_invited_again() {
+    let api = TestApi::with_access_tokens(RouterOptions::default());
+    let batch = r#"{"operations": [{"op": "delete", "key": "app/web/a"}]}"#;
+    for error in [
+        ServiceError::TooFewCopies { stored: 1, required: 2, counts_zones: false },
+        ServiceError::Timeout { reason: "The seed is silent.".into() },
+        ServiceError::WritesStopped { reason: "fdatasync failed.".into() },
+    ] {
+        api.fake.inject_failure(InjectedFailure::Error(error));
+        for (method, target, body) in [
+            ("PUT", "/v1/kv/app/web/a", "v"),
+            ("PATCH", "/v1/kv/app/web/a?incr=1", ""),
+            ("DELETE", "/v1/kv?prefix=app/web/", ""),
+            ("POST", "/v1/batch", batch),
+        ] {
+            let response = api.call_as("web", method, target, body).await;
+            assert_eq!((response.status.as_u16(), response.header("retry-after")), (503, None), "{target}");
+            assert!(!response.text().contains("Try again"), "{}", response.text());
         }
     }
 }
