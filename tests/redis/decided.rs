@@ -17,11 +17,11 @@ const EXTEND: &str = "EVALSHA f335028e570b0f7f958d558097d9857b8dd9b09b 1";
 const REFRESH: &str = "EVALSHA d5f94f1848f0c54fff99d99dbc4d54184a157c02 1";
 const ADD: &str = "EVALSHA a08c9c69b7c07ae2485190873b90d128a23e502d 1";
 const COMPARE_AND_SET: &str = "EVALSHA 782e993d12091daacc7a3164ddf5c4624fe56042 1";
-const INCREMENT_EXISTING: &str = "EVALSHA f4a7da3e5d8ea3b46642af08427151cae0190400 1";
-const COUNT_REQUEST: &str = "EVALSHA 628bd136a573a06b346879695681af12ccef300f 1";
+pub const INCREMENT_EXISTING: &str = "EVALSHA f4a7da3e5d8ea3b46642af08427151cae0190400 1";
+pub const COUNT_REQUEST: &str = "EVALSHA 628bd136a573a06b346879695681af12ccef300f 1";
 
 /// Starts three members and a follower of the last one, and returns the Redis addresses of all four.
-fn start_members_and_follower() -> (Cluster, Vec<SocketAddr>) {
+pub fn start_members_and_follower() -> (Cluster, Vec<SocketAddr>) {
     let (mut cluster, mut addresses) = start_cluster(3, &["--followers-max", "1"]);
     addresses.push(add_follower(&mut cluster, &[2], &[]));
     cluster.nodes[3].start_and_wait();

@@ -250,6 +250,8 @@ fn compare_with_valkey(mut cluster: Cluster, address: SocketAddr, commands_per_r
             "eval",
             "evalsha",
             "script",
+            "watch",
+            "unwatch",
             "subscribe",
             "psubscribe",
             "unsubscribe",

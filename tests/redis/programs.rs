@@ -1,8 +1,11 @@
 //! Runs unmodified Redis clients and frameworks against real nodes. Each script in `programs/` checks the results itself.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use super::decided::start_members_and_follower;
+use super::retries::start_with_faulty_disk;
 use super::{start_cluster, start_member_and_follower, start_valkey};
 use crate::support::{RedisClient, WAIT_TIMEOUT, run};
 
@@ -116,4 +119,23 @@ fn python_locks_behave_as_with_valkey() {
 #[ignore = "needs Flask-Limiter: .ci/run redis"]
 fn flask_limiter() {
     run_on_member_and_follower("python3", "flask_limits.py");
+}
+
+#[test]
+#[ignore = "needs django-redis: .ci/run redis"]
+fn django_counters_fail_without_a_fallback() {
+    const PROGRAM: &str = "django_failed_counter.py";
+    let (mut cluster, addresses) = start_members_and_follower();
+    cluster.api(2).isolate("10m");
+    for address in [addresses[2], addresses[3]] {
+        run_on_port("python3", PROGRAM, address.port());
+    }
+    cluster.nodes[2].stop();
+    run_on_port("python3", PROGRAM, addresses[3].port());
+
+    let (_cluster, address, hang_file) = start_with_faulty_disk();
+    RedisClient::connect(address).expect(&[("SET :1:invoice 1", "OK")]);
+    fs::write(&hang_file, "").unwrap();
+    run_on_port("python3", PROGRAM, address.port());
+    fs::remove_file(&hang_file).unwrap();
 }

@@ -83,8 +83,8 @@ pub struct ClusterView<Time = String> {
     /// The node's cluster secrets. Omitted if it has none, or if the client is not an admin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<SecretsView>,
-    /// The node's values of the settings that must be equal on all members, by their keys. Omitted on a follower, or if
-    /// the client is not an admin.
+    /// The node's values of the settings that must be equal on all members, by their keys. A client that is not an admin
+    /// sees only `redis_db0_prefix`. A follower has at most that one, with the members' value.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
     /// Up to 100 access tokens that have an expiry time, and up to 100 that were rotated, each with the earliest first.

@@ -192,6 +192,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
     /// Runs the commands that have arrived, and then waits for the disk. Returns whether there were any.
     async fn run_pipeline(&mut self) -> io::Result<bool> {
         let mut pipeline = None;
+        let mut has_run_all = false;
         while !self.session.is_closing && !self.session.output.should_acknowledge() {
             let mut unparsed = self.input.get(self.unparsed.clone()).unwrap_or_default();
             let parsed = self.parser.parse(&mut unparsed, self.session.parser_limits());
@@ -209,7 +210,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
                     let may_have_more = self.unparsed.end == self.input.len();
                     let read =
                         may_have_more.then(|| poll_fn(|context| self.poll_input(context)).now_or_never());
-                    let Some(read_bytes) = read.flatten() else { break };
+                    let Some(read_bytes) = read.flatten() else {
+                        has_run_all = true;
+                        break;
+                    };
                     if read_bytes.is_err() {
                         self.session.run_deferred().await;
                     }
@@ -221,6 +225,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
         self.session.run_deferred().await;
         self.charge_input();
         self.session.output.acknowledge().await;
+        // The loop also ends early to send replies, and the client's pipeline then continues.
+        if has_run_all || (self.unparsed.is_empty() && self.unparsed.end < self.input.len()) {
+            self.session.output.retry_guard.end_pipeline();
+        }
         Ok(pipeline.map(|pipeline| self.session.end_pipeline(pipeline)).is_some())
     }
 

@@ -74,6 +74,15 @@ impl Database {
         }
     }
 
+    /// Returns the same database on a node whose database 0 has this prefix.
+    pub fn with_zero_prefix(&self, prefix: &str) -> Self {
+        Self { number: self.number, ..Self::zero(prefix) }
+    }
+
+    pub fn zero_prefix(&self) -> Bytes {
+        self.zero_prefix.clone()
+    }
+
     /// Returns all databases of the same node, in order.
     pub fn all(&self) -> impl Iterator<Item = Self> {
         (0..Self::COUNT).map(|number| Self { number, ..self.clone() })

@@ -9,6 +9,10 @@ use service::{AccessError, ServiceError};
 /// The upgrade step for programs whose transactions cannot be atomic.
 pub(crate) const TRANSACTIONS_UPGRADE_STEP: &str = "see \"Redis transactions\" in the changelog of 0.14.0";
 
+/// The starts of the messages of `UNAVAILABLE` after which a write may have been stored. A follower receives only the text.
+const DISK_FAILURE: &str = "this node cannot write to its disk, and the command may or may not take effect";
+const INTERNAL_FAILURE: &str = "internal error; the node's log has the details";
+
 /// The first word of an error reply, from which clients choose their exception.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ErrorPrefix {
@@ -109,6 +113,20 @@ impl CommandError {
         Self::with_prefix(ErrorPrefix::OutcomeUnknown, message)
     }
 
+    /// Returns the error of a write that the store has applied, but that has not become durable.
+    pub fn unacknowledged(error: ServiceError) -> Self {
+        match error {
+            ServiceError::NotReady { reason } => ServiceError::WritesStopped { reason }.into(),
+            error => error.into(),
+        }
+    }
+
+    /// Returns whether a write that fails with this error may take effect nevertheless.
+    pub fn may_be_stored(&self) -> bool {
+        self.prefix == ErrorPrefix::OutcomeUnknown
+            || [DISK_FAILURE, INTERNAL_FAILURE].iter().any(|start| self.message.starts_with(start))
+    }
+
     /// Names the key that has reached a limit, because the errors of a bulk load appear without their commands.
     pub fn naming(mut self, key: Option<&Key>) -> Self {
         if let Some(key) = key.filter(|_| self.prefix == ErrorPrefix::Refused) {
@@ -204,9 +222,7 @@ impl From<ServiceError> for CommandError {
                 "command not allowed when the disk is nearly full; nothing is evicted, so delete keys or add space",
             ),
             ServiceError::WritesStopped { reason } | ServiceError::DiskStalled { reason } => {
-                Self::unavailable(format!(
-                    "this node cannot write to its disk, and the command may or may not take effect: {reason}"
-                ))
+                Self::unavailable(format!("{DISK_FAILURE}: {reason}"))
             }
             ServiceError::Undecided => Self::unavailable(
                 "a majority of the members must decide this command, but too few have voted, so nothing was stored; see \
@@ -222,7 +238,7 @@ impl From<ServiceError> for CommandError {
             )),
             ServiceError::Internal { reason } => {
                 tracing::warn!(reason, "a Redis command failed");
-                Self::unavailable("internal error; the node's log has the details")
+                Self::unavailable(INTERNAL_FAILURE)
             }
             ServiceError::TooManyWatches { .. }
             | ServiceError::ShareReached(_)

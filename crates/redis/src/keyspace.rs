@@ -3,6 +3,8 @@
 mod atomic;
 mod ranges;
 
+use std::pin::pin;
+
 use listener::Requester;
 use model::{Action, HowMany, Key, Operation, Outcome};
 use service::{Access, MemoryPermit, Service, ServiceError, UpdateRequest, WriteOptions};
@@ -10,13 +12,14 @@ use tokio::task::coop::consume_budget;
 
 pub(crate) use self::ranges::count_keys;
 use crate::Server;
-use crate::commands::{DataCommand, KeyCommand};
+use crate::commands::{AtomicCommand, DataCommand, KeyCommand};
 use crate::error::CommandError;
 use crate::forwarding::Forwarding;
 use crate::forwarding::wire::WriteReport;
 use crate::memory::MemoryCharge;
 use crate::output::Output;
 use crate::reply::Reply;
+use crate::retries::{is_unrepeatable, overdue, until};
 
 /// A client's view of the store during one command.
 pub(crate) struct Keyspace<'a, S> {
@@ -33,6 +36,44 @@ pub(crate) struct Keyspace<'a, S> {
 
 impl<S: Service> Keyspace<'_, S> {
     pub async fn run(&mut self, command: DataCommand) -> Result<Reply, CommandError> {
+        if !command.is_write() {
+            return self.run_without_deadline(command).await;
+        }
+        let deadline = self.output.retry_guard.begin_step(command.is_unrepeatable(), self.w)?;
+        let result = until(deadline, pin!(self.run_without_deadline(command))).await;
+        self.end_step(result)
+    }
+
+    /// Runs the commands on keys of a `MULTI`.
+    pub async fn run_transaction(
+        &mut self,
+        commands: Vec<AtomicCommand>,
+    ) -> Result<Vec<Reply>, CommandError> {
+        if !commands.iter().any(AtomicCommand::is_write) {
+            return self.run_atomically(commands).await;
+        }
+        let deadline = self
+            .output
+            .retry_guard
+            .begin_step(commands.iter().any(AtomicCommand::is_unrepeatable), self.w)?;
+        let result = until(deadline, pin!(self.run_atomically(commands))).await;
+        self.end_step(result)
+    }
+
+    /// Runs the commands of a [`crate::write_group::WriteGroup`].
+    pub async fn run_writes(&mut self, commands: Vec<KeyCommand>) -> Result<Vec<Reply>, CommandError> {
+        let is_unrepeatable = commands.iter().any(|command| is_unrepeatable(&command.operation));
+        let deadline = self.output.retry_guard.begin_step(is_unrepeatable, self.w)?;
+        let result = until(deadline, pin!(self.apply_writes(commands))).await;
+        self.end_step(result)
+    }
+
+    fn end_step<T>(&mut self, result: Option<Result<T, CommandError>>) -> Result<T, CommandError> {
+        self.output.retry_guard.end_step();
+        result.ok_or_else(overdue)?
+    }
+
+    async fn run_without_deadline(&mut self, command: DataCommand) -> Result<Reply, CommandError> {
         match command {
             DataCommand::Key(command) => self.run_on_key(command).await,
             // This future is large, so boxing it keeps the common one small.
@@ -57,8 +98,7 @@ impl<S: Service> Keyspace<'_, S> {
         Ok(memory)
     }
 
-    /// Runs the commands of a [`crate::write_group::WriteGroup`].
-    pub async fn run_writes(&mut self, commands: Vec<KeyCommand>) -> Result<Vec<Reply>, CommandError> {
+    async fn apply_writes(&mut self, commands: Vec<KeyCommand>) -> Result<Vec<Reply>, CommandError> {
         let describes_key = self.write_report.is_some();
         let mut updates = Vec::with_capacity(commands.len());
         let mut converters = Vec::with_capacity(commands.len());
@@ -66,7 +106,8 @@ impl<S: Service> Keyspace<'_, S> {
             converters.push((key.clone(), grows_collection(&operation), to_reply));
             updates.push(UpdateRequest { key, operation, options: WriteOptions::default(), describes_key });
         }
-        let pending = self.server.service.start_updates(self.access, self.w, updates).await?;
+        let timeout = self.output.retry_guard.decision_timeout();
+        let pending = self.server.service.start_updates(self.access, self.w, timeout, updates).await?;
         self.output.hold_for(pending.acknowledgement);
         let replies =
             pending.responses.into_iter().zip(converters).map(|(response, (key, names_key, to_reply))| {
@@ -103,19 +144,20 @@ impl<S: Service> Keyspace<'_, S> {
         if is_destructive { Ok(self.output.admit_unchecked(reply)) } else { self.output.admit(reply) }
     }
 
-    async fn apply(&mut self, key: Key, operation: Operation) -> Result<Outcome, CommandError> {
+    pub async fn apply(&mut self, key: Key, operation: Operation) -> Result<Outcome, CommandError> {
         self.read_memory = None;
         // An update rarely waits, so a long pipeline would otherwise keep other connections from running.
         consume_budget().await;
         if let Some(forwarding) = &mut self.forwarding {
-            forwarding.check_readable(&key).await?;
+            forwarding.check_readable(&key, self.output.retry_guard.deadline()).await?;
         }
         let reported_key = self.write_report.is_some().then(|| key.clone());
         let named_key = grows_collection(&operation).then(|| key.clone());
+        let timeout = operation.is_decided.then_some(self.output.retry_guard.decision_timeout());
         let request = UpdateRequest {
             key,
             operation,
-            options: WriteOptions { w: self.w, ..WriteOptions::default() },
+            options: WriteOptions { w: self.w, timeout, ..WriteOptions::default() },
             describes_key: reported_key.is_some(),
         };
         let is_write = request.is_write();

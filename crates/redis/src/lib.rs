@@ -13,11 +13,14 @@
 //! | `notifications` | turns watches into keyspace notifications |
 //! | `server_info`, `key_counts` | report on the node |
 //! | `output` | holds replies back until their writes are durable |
+//! | `retries`, `decision_timeout`, `fallbacks` | keep clients from repeating a write, or from replacing it with a plain one |
 
 mod commands;
 mod connection;
 mod database;
+mod decision_timeout;
 mod error;
+mod fallbacks;
 mod forwarding;
 mod key_counts;
 mod keyspace;
@@ -28,6 +31,7 @@ mod output;
 pub mod parser;
 mod pattern;
 mod reply;
+mod retries;
 mod server_info;
 mod session;
 mod write_group;
@@ -39,9 +43,11 @@ use std::time::{Duration, Instant};
 use listener::{ClientDrain, LogThrottle, Port, RequestLimits};
 use service::{Service, ServiceHandle};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 pub use self::commands::command_names;
 pub use self::database::is_valid_db0_prefix;
+pub use self::decision_timeout::DecisionTimeout;
 use self::key_counts::KeyCounts;
 pub use self::metrics::Metrics;
 pub use self::session::executor;
@@ -55,7 +61,10 @@ pub struct Options {
     /// Whether one command may delete the keys of all databases.
     pub allows_flush_all: bool,
     /// The prefix of database 0. If it is empty, that database has all keys outside the other databases and the bundles.
-    pub db0_prefix: String,
+    /// It is `None` while a follower does not know its cluster's.
+    pub db0_prefix: watch::Receiver<Option<String>>,
+    /// The time that a majority has for a decision. The port's other waits for a write follow from it.
+    pub decision_timeout: Arc<DecisionTimeout>,
     /// Whether the node has local consistency, so that no majority decides its clients' commands.
     pub has_local_consistency: bool,
     /// A group of pipelined commands needs one permit.

@@ -209,6 +209,11 @@ impl Subscription {
     }
 }
 
+/// Returns whether a channel or pattern may match a key of database 0.
+pub(crate) fn may_cover_database_zero(name: &[u8], selected: &Database) -> bool {
+    parse_channel(name, selected).is_none_or(|(database, _)| database.number() == 0)
+}
+
 /// Splits `__keyspace@N__:NAME` into its database and name.
 fn parse_channel<'a>(channel: &'a [u8], selected: &Database) -> Option<(Database, &'a [u8])> {
     let rest = channel.strip_prefix(CHANNEL_START)?;

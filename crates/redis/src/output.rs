@@ -5,14 +5,19 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use service::Acknowledgement;
+use tokio::time::Instant;
 
+use crate::DecisionTimeout;
 use crate::error::CommandError;
+use crate::fallbacks;
 use crate::memory::MemoryCharge;
 use crate::metrics::Metrics;
 use crate::reply::{Protocol, Reply};
+use crate::retries::{self, RetryGuard};
 
 /// The maximum size of the reply to one command.
 const REPLY_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -34,11 +39,15 @@ struct HeldWrite {
     /// The position of those replies in the buffer.
     position: Range<usize>,
     reply_count: usize,
+    prevents_fallback: bool,
     acknowledgement: Acknowledgement,
 }
 
 pub(crate) struct Output {
     pub protocol: Protocol,
+    pub retry_guard: RetryGuard,
+    /// Whether the current command needs the errors of [`fallbacks`].
+    pub prevents_fallback: bool,
     /// The replies that may not be sent yet.
     buffer: Vec<u8>,
     /// The replies that may be sent. One growing buffer would leave several times their size to the allocator.
@@ -57,9 +66,11 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    pub fn new(memory: MemoryCharge, metrics: Arc<Metrics>) -> Self {
+    pub fn new(memory: MemoryCharge, metrics: Arc<Metrics>, decision_timeout: Arc<DecisionTimeout>) -> Self {
         Self {
             protocol: Protocol::Resp2,
+            retry_guard: RetryGuard::new(decision_timeout),
+            prevents_fallback: false,
             buffer: Vec::new(),
             blocks: VecDeque::new(),
             block_bytes: 0,
@@ -119,12 +130,25 @@ impl Output {
         let start = self.buffer.len();
         // Growing in steps would leave several times the size of a large reply to the allocator.
         self.buffer.reserve(replies.iter().map(Reply::size).sum());
+        self.retry_guard.record_replies(replies);
         for reply in replies {
+            let without_fallback = match reply {
+                Reply::Error(error) if self.prevents_fallback => Some(fallbacks::to_reply(error.clone())),
+                _ => None,
+            };
+            let reply = without_fallback.as_ref().unwrap_or(reply);
+            let without_retry = self.retry_guard.replace(reply);
+            let reply = without_retry.as_ref().unwrap_or(reply);
             self.record_errors(reply);
             reply.encode(self.protocol, &mut self.buffer);
         }
-        let (position, reply_count) = (start..self.buffer.len(), replies.len());
-        let hold = |acknowledgement| HeldWrite { position: position.clone(), reply_count, acknowledgement };
+        let position = start..self.buffer.len();
+        let hold = |acknowledgement| HeldWrite {
+            position: position.clone(),
+            reply_count: replies.len(),
+            prevents_fallback: self.prevents_fallback,
+            acknowledgement,
+        };
         self.held_writes.extend(self.current_writes.drain(..).map(hold));
         self.current_bytes = 0;
         self.is_over_budget = self.memory.set(self.len()).is_err();
@@ -132,7 +156,7 @@ impl Output {
 
     fn record_errors(&self, reply: &Reply) {
         match reply {
-            Reply::Error(error) => self.metrics.record_error(error),
+            Reply::Error(error) | Reply::Malformed(error) => self.metrics.record_error(error),
             Reply::Array(replies) => replies.iter().for_each(|reply| self.record_errors(reply)),
             _ => {}
         }
@@ -147,13 +171,21 @@ impl Output {
     /// Waits for the writes of all commands so far, and releases their replies. If a write fails, an error replaces
     /// its command's reply.
     pub async fn acknowledge(&mut self) {
+        let started_at = (!self.held_writes.is_empty()).then(Instant::now);
         // A replacement moves the later replies, so this goes backwards.
         let mut replaced_start = None;
-        while let Some(HeldWrite { position, reply_count, acknowledgement }) = self.held_writes.pop() {
-            if let Err(error) = acknowledgement.await
-                && replaced_start.replace(position.start) != Some(position.start)
-            {
-                let (reply, mut encoded) = (Reply::Error(error.into()), Vec::new());
+        let deadline = self.retry_guard.deadline();
+        while let Some(HeldWrite { position, reply_count, prevents_fallback, mut acknowledgement }) =
+            self.held_writes.pop()
+        {
+            let error = match retries::until(deadline, Pin::new(&mut acknowledgement)).await {
+                Some(Ok(_)) => continue,
+                Some(Err(error)) => CommandError::unacknowledged(error),
+                None => retries::overdue(),
+            };
+            if replaced_start.replace(position.start) != Some(position.start) {
+                let reply = if prevents_fallback { fallbacks::to_reply(error) } else { Reply::Error(error) };
+                let mut encoded = Vec::new();
                 for _ in 0..reply_count {
                     self.record_errors(&reply);
                     reply.encode(self.protocol, &mut encoded);
@@ -161,10 +193,14 @@ impl Output {
                 self.buffer.splice(position, encoded);
             }
         }
+        if let Some(started_at) = started_at {
+            self.retry_guard.record_wait(started_at);
+        }
         self.release();
     }
 
     fn release(&mut self) {
+        self.retry_guard.record_release();
         let mut replies = std::mem::take(&mut self.buffer);
         // The budget covers only the length, and a buffer that has grown in steps can have twice that capacity. Shrinking it
         // in place would not return the rest to the allocator.
@@ -187,7 +223,10 @@ impl Output {
     pub fn should_acknowledge(&self) -> bool {
         // Only writes gain from a long batch, because they share a flush.
         let bytes_max = if self.held_writes.is_empty() { BACKLOG_BYTES_MIN } else { HELD_BYTES_MAX };
-        self.buffer.len() >= bytes_max || self.held_writes.len() >= HELD_WRITES_MAX || self.is_full()
+        self.buffer.len() >= bytes_max
+            || self.held_writes.len() >= HELD_WRITES_MAX
+            || self.is_full()
+            || self.retry_guard.has_late_replies()
     }
 
     /// Returns whether the client must read some replies before more commands run.
@@ -227,7 +266,7 @@ mod tests {
     fn replies_wait_for_their_writes_and_report_each_failure_once() {
         let memory =
             MemoryCharge::new(&MemoryBudget::new(service::Resource::ResponseMemory, 1), Default::default());
-        let mut output = Output::new(memory, Arc::default());
+        let mut output = Output::new(memory, Arc::default(), Arc::new(DecisionTimeout::new(|limit| limit)));
         let failure = || Err(ServiceError::NotAnInteger);
         for results in [
             vec![failure()],

@@ -18,11 +18,15 @@ pub(crate) enum Protocol {
 pub(crate) enum Reply {
     Status(&'static str),
     Error(CommandError),
+    /// An error without its type marker, which makes a client fail and disconnect. `fallbacks` gives the reason.
+    Malformed(CommandError),
     Integer(i64),
     Bulk(Bytes),
     /// Text for people to read.
     Text(String),
     Null,
+    /// The reply to an `EXEC` whose watched key has changed.
+    NullArray,
     Array(Vec<Reply>),
     Set(Vec<Reply>),
     /// Alternating names and values.
@@ -62,9 +66,9 @@ impl Reply {
         const FRAMING_BYTES_MAX: usize = 32;
         FRAMING_BYTES_MAX
             + match self {
-                Self::Integer(_) | Self::Null => 0,
+                Self::Integer(_) | Self::Null | Self::NullArray => 0,
                 Self::Status(text) => text.len(),
-                Self::Error(error) => error.message.len(),
+                Self::Error(error) | Self::Malformed(error) => error.message.len(),
                 Self::Bulk(bytes) => bytes.len(),
                 Self::Text(text) => text.len(),
                 Self::Array(items)
@@ -79,16 +83,14 @@ impl Reply {
         let is_resp3 = protocol == Protocol::Resp3;
         let (header, items) = match self {
             Self::Status(text) => return append(output, &[b"+", text.as_bytes()]),
-            Self::Error(CommandError { prefix, message, .. }) => {
-                // The message may quote the client, and a line break in it would start another reply.
-                let message = message.replace(['\r', '\n'], " ");
-                return append(output, &[b"-", prefix.name().as_bytes(), b" ", message.as_bytes()]);
-            }
+            Self::Error(error) => return append_error(output, b"-", error),
+            Self::Malformed(error) => return append_error(output, b"", error),
             Self::Integer(number) => return append_header(output, ':', number),
             Self::Bulk(bytes) => return append_string(output, '$', &[bytes]),
             Self::Text(text) if is_resp3 => return append_string(output, '=', &[b"txt:", text.as_bytes()]),
             Self::Text(text) => return append_string(output, '$', &[text.as_bytes()]),
             Self::Null => return append(output, &[if is_resp3 { b"_" } else { b"$-1" }]),
+            Self::NullArray => return append(output, &[if is_resp3 { b"_" } else { b"*-1" }]),
             Self::Sequence(items) => (None, items),
             Self::Set(items) if is_resp3 => (Some(('~', items.len())), items),
             Self::Map(items) if is_resp3 => (Some(('%', items.len() / 2)), items),
@@ -108,6 +110,12 @@ impl Reply {
 fn append(output: &mut Vec<u8>, parts: &[&[u8]]) {
     parts.iter().for_each(|part| output.extend_from_slice(part));
     output.extend_from_slice(b"\r\n");
+}
+
+fn append_error(output: &mut Vec<u8>, marker: &[u8], error: &CommandError) {
+    // The message may quote the client, and a line break in it would start another reply.
+    let message = error.message.replace(['\r', '\n'], " ");
+    append(output, &[marker, error.prefix.name().as_bytes(), b" ", message.as_bytes()]);
 }
 
 fn append_header(output: &mut Vec<u8>, marker: char, number: impl std::fmt::Display) {

@@ -59,10 +59,11 @@ pub(crate) fn check_ready<S: Service>(server: &Server<S>, access: &Access) -> Re
 }
 
 /// Returns the requested sections, or all of them if none is named. A field that Mangrove does not measure is absent.
+/// `selected` is `None` while the prefix of database 0 is unknown, and no keys are counted then.
 pub(crate) async fn info<S: Service>(
     server: &Server<S>,
     access: &Access,
-    selected: &Database,
+    selected: Option<&Database>,
     requested: &[Bytes],
 ) -> Reply {
     let is_named =
@@ -109,7 +110,10 @@ pub(crate) async fn info<S: Service>(
                 errors.map(|(prefix, count)| format!("errorstat_{prefix}:count={count}")).collect()
             }
             "Cluster" => vec!["cluster_enabled:0".into()],
-            _ => server.key_counts.describe(&server.service, access, selected).await,
+            _ => match selected {
+                Some(selected) => server.key_counts.describe(&server.service, access, selected).await,
+                None => Vec::new(),
+            },
         };
         sections.push(lines.iter().fold(format!("# {name}\r\n"), |text, line| text + line + "\r\n"));
     }

@@ -1,26 +1,30 @@
 //! The state of one connection, and the commands that change it.
 
+mod database_zero;
 mod executor;
 mod follower;
 mod reads;
 mod transaction;
+mod watch;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
-use std::time::Instant;
 
 use bytes::Bytes;
 use listener::{BudgetExhausted, ConnectionShare, Requester};
 use model::HowMany;
 use service::{Access, Resource, Service, ServiceError, SharePermit};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
+use self::database_zero::ZeroPrefix;
 pub use self::executor::executor;
-use self::follower::ForwardQueue;
+use self::follower::{ForwardQueue, INITIAL_STEPS_MAX};
 use self::reads::OpenReadGroup;
 use self::transaction::{Transaction, transaction_aborted};
+use self::watch::Watch;
 use crate::commands::{
     self, Command, CommandSpec, Credentials, DataCommand, Flag, Hello, KeyCommand, SessionCommand,
 };
@@ -53,6 +57,7 @@ pub(crate) struct Session<S> {
     id: i64,
     name: Option<Bytes>,
     database: Database,
+    zero_prefix: ZeroPrefix,
     access_token: Option<String>,
     /// The consistency level of this connection's writes.
     w: HowMany,
@@ -61,12 +66,15 @@ pub(crate) struct Session<S> {
     /// The error for the current pipeline, if the node or the token had no capacity for it.
     overload: Option<CommandError>,
     transaction: Option<Transaction>,
+    watch: Option<Watch>,
     write_group: WriteGroup,
     /// Set only while the latest command was a read, so no write is deferred then.
     read_group: Option<OpenReadGroup>,
     /// `None` on a member.
     forwarding: Option<Forwarding>,
     forward_queue: Option<ForwardQueue>,
+    /// The number of steps that the seed is expected to complete well before the deadline of a forwarded pipeline.
+    forwarded_steps_max: usize,
     /// `None` unless this session runs the commands that a follower has forwarded.
     write_report: Option<WriteReport>,
     subscriptions: Subscriptions,
@@ -99,21 +107,28 @@ impl<S: Service> Session<S> {
             share: None,
             id: server.last_client_id.fetch_add(1, Ordering::Relaxed) + 1,
             name: None,
-            database: Database::zero(&server.options.db0_prefix),
+            database: Database::zero(""),
+            zero_prefix: ZeroPrefix::new(server.options.db0_prefix.clone()),
             access_token: None,
             w: HowMany::Default,
             access: access_without_token(service, address),
             overload: None,
             transaction: None,
+            watch: None,
             write_group: WriteGroup::new(MemoryCharge::new(&limits.request_memory, requester.clone())),
             read_group: None,
             forwarding: service.forwarder().map(Forwarding::new),
             forward_queue: None,
+            forwarded_steps_max: INITIAL_STEPS_MAX,
             write_report: None,
             subscriptions: Subscriptions::default(),
             input_memory: MemoryCharge::new(&limits.request_memory, requester.clone()),
             input_shortage: BudgetExhausted::Full,
-            output: Output::new(output_memory, Arc::clone(&server.options.metrics)),
+            output: Output::new(
+                output_memory,
+                Arc::clone(&server.options.metrics),
+                Arc::clone(&server.options.decision_timeout),
+            ),
             is_closing: false,
             requester,
             server,
@@ -164,6 +179,8 @@ impl<S: Service> Session<S> {
     pub async fn begin_pipeline(&mut self) -> Pipeline {
         let mut pipeline = Pipeline { started_at: Instant::now(), _permit: None, _share: None };
         self.overload = self.reserve_capacity(&mut pipeline).await.err();
+        self.output.retry_guard.record_wait(pipeline.started_at);
+        self.update_zero_prefix();
         pipeline
     }
 
@@ -217,8 +234,35 @@ impl<S: Service> Session<S> {
     /// Runs or queues a request, and appends its reply to the output. A write may be deferred until the next request
     /// or [`Self::run_deferred`].
     pub async fn handle(&mut self, request: Request) {
-        let is_exec = request.iter().flatten().next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"));
-        let result = match self.admit(request) {
+        // A follower replaces the errors of the commands that it forwards.
+        let prevents_fallback = self.transaction.is_none()
+            && self.write_report.is_none()
+            && request.as_deref().is_ok_and(commands::has_unsafe_fallback);
+        if prevents_fallback {
+            self.run_deferred().await;
+            self.output.prevents_fallback = true;
+        }
+        self.dispatch(request).await;
+        if prevents_fallback {
+            self.run_deferred().await;
+            self.output.prevents_fallback = false;
+        }
+    }
+
+    async fn dispatch(&mut self, request: Request) {
+        let is_named = |name: &[u8]| {
+            request.iter().flatten().next().is_some_and(|first| first.eq_ignore_ascii_case(name))
+        };
+        let is_exec = is_named(b"exec");
+        // The name of a skipped request is unknown.
+        let may_be_watch = is_named(b"watch") || matches!(request, Err(Skipped::OutOfMemory));
+        let admitted = match self.admit(request) {
+            Ok((spec, arguments)) if self.lacks_zero_prefix(spec, &arguments) => {
+                Box::pin(self.wait_for_zero_prefix()).await.map(|()| (spec, arguments))
+            }
+            admitted => admitted,
+        };
+        let result = match admitted {
             Ok((spec, arguments)) if self.transaction.is_some() && !spec.has(Flag::NeverQueued) => {
                 self.queue(spec, arguments).inspect_err(|_| self.fail_transaction())
             }
@@ -255,7 +299,9 @@ impl<S: Service> Session<S> {
             }
             // A refused `EXEC` must end the transaction, or the client's next commands would be queued unnoticed.
             Err(error) if is_exec => {
-                self.transaction = None;
+                if self.transaction.take().is_some() {
+                    self.watch = None;
+                }
                 let aborted = transaction_aborted(&format!(": {}", error.message));
                 Err(CommandError { is_server_failure: error.is_server_failure, ..aborted })
             }
@@ -264,6 +310,9 @@ impl<S: Service> Session<S> {
                 Err(error)
             }
         };
+        if may_be_watch && result.is_err() {
+            self.watch = Some(Watch::Refused);
+        }
         if let Err(CommandError {
             prefix: ErrorPrefix::NoAuth | ErrorPrefix::NoPerm | ErrorPrefix::WrongPass,
             message,
@@ -279,6 +328,10 @@ impl<S: Service> Session<S> {
 
     async fn defer(&mut self, command: KeyCommand, request_bytes: usize) {
         self.read_group = None;
+        // A group has one deadline, so it must not need several decisions in sequence.
+        if self.uses_majority() && !self.write_group.shares_round_trips_with(&command) {
+            self.run_deferred().await;
+        }
         if !self.write_group.push(command, request_bytes) {
             self.run_deferred().await;
         }
@@ -358,6 +411,11 @@ impl<S: Service> Session<S> {
         }
     }
 
+    /// Returns whether a majority decides the operations that ask for it.
+    fn uses_majority(&self) -> bool {
+        self.w != HowMany::ONE && !self.server.options.has_local_consistency
+    }
+
     fn keyspace(&mut self) -> Result<Keyspace<'_, S>, CommandError> {
         let access = self.access.as_ref().map_err(Clone::clone)?;
         Ok(Keyspace {
@@ -403,12 +461,16 @@ impl<S: Service> Session<S> {
             SessionCommand::ClientId => return Ok(Reply::Integer(self.id)),
             SessionCommand::Info(sections) => {
                 let access = self.access.as_ref().map_err(Clone::clone)?;
-                return Ok(server_info::info(&self.server, access, &self.database, &sections).await);
+                let database = self.zero_prefix.is_known.then_some(&self.database);
+                return Ok(server_info::info(&self.server, access, database, &sections).await);
             }
             SessionCommand::Multi => self.begin_transaction(),
             SessionCommand::Discard => {
-                drop(self.transaction.take().ok_or_else(|| CommandError::new("DISCARD without MULTI"))?)
+                self.transaction.take().ok_or_else(|| CommandError::new("DISCARD without MULTI"))?;
+                self.watch = None;
             }
+            SessionCommand::Watch(key) => self.begin_watch(key).await?,
+            SessionCommand::Unwatch => self.watch = None,
             SessionCommand::Subscribe(kind, names) => {
                 let access = self.access.as_ref().map_err(Clone::clone)?;
                 return self

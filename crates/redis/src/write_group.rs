@@ -1,12 +1,20 @@
 //! Collects the consecutive writes of a pipeline, so that the node admits and stores them together.
 
+use model::{Action, Key};
 use service::Access;
 
 use crate::commands::KeyCommand;
 use crate::memory::MemoryCharge;
 
-const COMMANDS_MAX: usize = 128;
+pub(crate) const COMMANDS_MAX: usize = 128;
 const BYTES_MAX: usize = 1 << 20;
+
+/// Returns whether `next` can share the round trips of the commands before it, the last of which has `last_key`. A member
+/// runs decided and plain writes separately, except that a TTL update joins a decision on its key.
+pub(crate) fn shares_round_trips(is_decided: bool, last_key: &Key, next: &KeyCommand) -> bool {
+    next.operation.is_decided == is_decided
+        || (is_decided && next.key == *last_key && matches!(next.operation.action, Action::UpdateTtl(_)))
+}
 
 /// Commands that have been accepted but have not run.
 pub(crate) struct WriteGroup {
@@ -26,6 +34,12 @@ impl WriteGroup {
         operation.is_write()
             && !operation.returns_previous
             && access.check_operation(&command.key, operation).is_ok()
+    }
+
+    /// Returns whether the group would take no longer with this command.
+    pub fn shares_round_trips_with(&self, next: &KeyCommand) -> bool {
+        let ends = self.commands.first().zip(self.commands.last());
+        ends.is_none_or(|(first, last)| shares_round_trips(first.operation.is_decided, &last.key, next))
     }
 
     /// Adds a command whose request had this size. Returns false if the group is full and must run now.

@@ -352,7 +352,8 @@ impl Access {
         self.redact_warnings(&mut view.node.warnings);
         if !self.is_admin() {
             view.secrets = None;
-            view.settings.clear();
+            // A follower reads this setting with its own token.
+            view.settings.retain(|key, _| key == crate::DB0_PREFIX_SETTING);
         }
         if let Some(damage) = view.damage.as_mut().filter(|_| !self.is_admin()) {
             // The field `what` describes the damage, so it is redacted too.

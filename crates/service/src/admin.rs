@@ -217,6 +217,8 @@ pub struct ImportRequest {
     pub restore: bool,
     /// Whether to import access tokens.
     pub includes_tokens: bool,
+    /// Whether possible locks count as data.
+    pub overwrites_possible_locks: bool,
     /// Whether to report the outcome without storing anything.
     pub dry_run: bool,
 }
@@ -234,6 +236,8 @@ pub struct RecoveryRequest {
     pub replicated_until: model::Hlc,
     /// Whether to recreate a value that is gone, if the member has updated its TTL.
     pub undelete: bool,
+    /// Whether possible locks count as data.
+    pub overwrites_possible_locks: bool,
     /// Whether to report the outcome without storing anything.
     pub dry_run: bool,
 }

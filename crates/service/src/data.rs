@@ -250,6 +250,8 @@ pub struct WriteOptions {
     pub checks_locally: bool,
     /// Whether a put or delete without preconditions fails like one with them if the key holds a lock. Imports set this.
     pub spares_lock: bool,
+    /// Whether `spares_lock` treats possible locks as data.
+    pub overwrites_possible_locks: bool,
     /// The request's tracing span, if the request is traced.
     pub trace: Option<SpanRef>,
 }

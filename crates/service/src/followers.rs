@@ -110,6 +110,9 @@ pub trait Forwarder: Send + Sync {
     fn wait_for_replication(&self, expected: Vec<ExpectedState>) -> BoxFuture<'_, bool>;
 }
 
+/// The key of the setting in `/v1/cluster` from which a follower learns the prefix of its cluster's Redis database 0.
+pub const DB0_PREFIX_SETTING: &str = "redis_db0_prefix";
+
 /// The path to which a follower posts the writes of its Redis clients. The Redis front end defines both bodies.
 pub const FORWARDED_REDIS_PATH: &str = "/v1/follow/redis";
 /// The media type of those bodies. A web page cannot send it to another origin.

@@ -51,6 +51,8 @@ impl Step {
 pub struct TransactionRequest<'a> {
     pub author: Author,
     pub w: model::HowMany,
+    /// The time that a majority has for each decision.
+    pub decision_timeout: std::time::Duration,
     pub steps: &'a [Step],
 }
 

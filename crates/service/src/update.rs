@@ -1,5 +1,7 @@
 //! Requests and responses of *updates*, which apply operations to a counter, hash, set or TTL.
 
+use std::time::Duration;
+
 use futures_util::future::BoxFuture;
 use model::{HowMany, Key, Operation, Outcome};
 
@@ -81,6 +83,8 @@ impl PendingUpdate {
 pub struct UpdatesRequest {
     pub author: Author,
     pub w: HowMany,
+    /// The time that a majority has for each decision.
+    pub decision_timeout: Duration,
     pub updates: Vec<UpdateRequest>,
 }
 

@@ -137,10 +137,7 @@ pub(super) const OPTIONAL_BIND_ADDRESS: Syntax<Option<SocketAddr>> = Syntax {
 
 pub(super) const REDIS_PREFIX: Syntax<Option<String>> = Syntax {
     value_name: "PREFIX",
-    parse: |text, _| match text {
-        "" => Some(None),
-        _ => redis_api::is_valid_db0_prefix(text).then(|| Some(text.to_owned())),
-    },
+    parse: |text, _| (text.is_empty() || redis_api::is_valid_db0_prefix(text)).then(|| Some(text.to_owned())),
     format: Clone::clone,
 };
 

@@ -104,12 +104,13 @@ define_settings! {
         redis_db0_prefix: Option<String> {
             summary: "The key prefix of Redis database 0",
             details: "With a prefix, an application that clears database 0 cannot delete other keys. Use the same \
-                prefix on all members. Existing keys do not move.",
+                prefix on all members. Existing keys do not move. If the prefix is empty, database 0 has all keys \
+                outside the other databases and the bundles.",
             syntax: REDIS_PREFIX,
             expected: "up to 256 letters, digits and -_./: that end with / or : and do not overlap redis/1/ to \
                 redis/15/, like redis/0/",
             default: None,
-            default_help: "database 0 has all keys outside the other databases and the bundles",
+            default_help: "empty on a member, and that of the members on a follower",
             example: "redis/0/",
         }
 

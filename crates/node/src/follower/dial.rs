@@ -35,6 +35,7 @@ const OUTDATED_SEED_DELAY: Duration = Duration::from_secs(3);
 /// The limits on an error response, and on the part of it that is shown.
 const PROBLEM_BYTES_MAX: usize = 16 << 10;
 const DETAIL_CHARS_MAX: usize = 300;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Dialer {
     seed_client: Arc<SeedClient>,
@@ -88,6 +89,25 @@ impl Dialer {
     /// Returns the value of the header that presents the follower's own token.
     pub fn authorization(&self) -> Option<String> {
         self.access_token.borrow().as_ref().map(|token| format!("Bearer {}", token.encode()))
+    }
+
+    /// Sends a request with the follower's own token. Returns `None` if no complete response arrives.
+    pub async fn get(&self, url: String) -> Option<(StatusCode, Vec<u8>)> {
+        let mut request = Request::get(url);
+        if let Some(authorization) = self.authorization() {
+            request = request.header(header::AUTHORIZATION, authorization);
+        }
+        let request = request.body(Bytes::new()).ok()?;
+        let client = self.seed_client();
+        let response = client.get().send_with_idle_timeout(request, CONNECT_TIMEOUT).await;
+        let mut response = response.inspect_err(|_| client.handle_failure()).ok()?;
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.ok()?
+            && body.len() < RESPONSE_BYTES_MAX
+        {
+            body.extend_from_slice(&chunk);
+        }
+        Some((response.status, body))
     }
 
     /// Returns a future that opens a connection. Only a node of `cluster` can cause [`DialError::Revoked`].

@@ -5,6 +5,7 @@
 //! | `node` | the node ID, which only status reports show |
 //! | `follower` | the metadata (`FollowerMeta`), which names the store in use |
 //! | `requires-token`, `revoked` | nothing; they stand for flags of the metadata that a full disk has refused |
+//! | `redis-db0-prefix` | the prefix of the cluster's Redis database 0 |
 //! | `replicas/N/` | a store. There are two only during a reset, or after damage |
 //! | `replica.damaged/` | a copy that cannot be served, until it has a replacement |
 //! | `reserve` | no data, only disk space that is released when the disk is full |

@@ -8,6 +8,7 @@
 //! | `direct_reports` | reporting to the roster without a link |
 //! | `nearness` | finding the near seeds |
 //! | `stand_ins`, `seed_urls` | replacing the seeds that have left the cluster |
+//! | `db0_prefix` | learning the prefix of the cluster's Redis database 0 |
 //! | `disk`, `access_markers` | the follower's files |
 //! | `state` | the state that requests read |
 //! | `service`, `telemetry` | the requests of clients and operators |
@@ -15,6 +16,7 @@
 
 mod access_markers;
 pub mod damaged_copy;
+mod db0_prefix;
 mod dial;
 mod direct_reports;
 mod disk;
@@ -66,7 +68,7 @@ pub async fn run<S: Service>(
     into_service: fn(FollowerNodeService) -> S,
 ) -> Result<(), FatalError> {
     let dialer = Arc::new(Dialer::new(&settings)?);
-    let Some((disk, listeners)) =
+    let Some((disk, mut listeners)) =
         shutdown.run_until_cancelled(acquire(&settings, supervisor)).await.transpose()?
     else {
         return Ok(());
@@ -94,6 +96,7 @@ pub async fn run<S: Service>(
     if let Some(refresher) = SeedRefresher::load(&settings, &dialer, &state).await {
         tasks::spawn(draining.clone().run_until_cancelled_owned(refresher.run()));
     }
+    db0_prefix::start(&settings, &dialer, &state, &mut listeners, &draining);
     let connections = Connections::new()?;
     let inputs = connections.input_sender();
     let admission =

@@ -4,20 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Problem;
-use bytes::Bytes;
 use command::stand_ins::{Answer, StandInFile, StandIns, refresh_pause};
-use hyper::{Request, header};
 use settings::Settings;
 use tokio::time::{Instant, sleep};
 
 use super::dial::Dialer;
-use super::seed_client::CONNECT_TIMEOUT;
 use super::state::FollowerState;
 use crate::host::disk::files::NODE_FILE;
 
 /// A seed can also change without the membership, for example if a member returns.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct SeedRefresher {
     stand_ins: StandIns,
@@ -78,21 +74,8 @@ impl SeedRefresher {
 }
 
 async fn ask(dialer: &Dialer, url: String) -> Option<Answer> {
-    let mut request = Request::get(format!("{url}/v1/cluster/endpoints"));
-    if let Some(authorization) = dialer.authorization() {
-        request = request.header(header::AUTHORIZATION, authorization);
-    }
-    let request = request.body(Bytes::new()).ok()?;
-    let client = dialer.seed_client();
-    let response = client.get().send_with_idle_timeout(request, CONNECT_TIMEOUT).await;
-    let mut response = response.inspect_err(|_| client.handle_failure()).ok()?;
-    let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.ok()?
-        && body.len() < RESPONSE_BYTES_MAX
-    {
-        body.extend_from_slice(&chunk);
-    }
-    match response.status.is_success() {
+    let (status, body) = dialer.get(format!("{url}/v1/cluster/endpoints")).await?;
+    match status.is_success() {
         true => serde_json::from_slice(&body).ok().map(Answer::Members),
         false => serde_json::from_slice::<Problem>(&body).ok().map(|_| Answer::Refused),
     }

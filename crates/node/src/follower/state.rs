@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use follow::frames::STALE_AFTER;
 use follow::{FollowerStatus, ServedReplica};
-use model::NodeId;
+use model::{ClusterId, NodeId};
 use service::{FollowerPolicy, ServiceError};
 use settings::Settings;
 use tokio::sync::watch;
@@ -90,6 +90,14 @@ impl Published {
     }
 }
 
+/// Where a follower's data comes from.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct Source {
+    pub cluster: Option<ClusterId>,
+    /// The number of the current link among all that the follower has opened.
+    pub link_number: Option<u64>,
+}
+
 pub struct FollowerState {
     pub id: NodeId,
     pub name: String,
@@ -112,6 +120,10 @@ pub struct FollowerState {
     /// Whether the follower has no upstream, one that has stopped delivering, or one that a request has found silent. It
     /// too changes rarely.
     pub lacks_member: watch::Sender<bool>,
+    /// This too wakes its receivers only when it changes.
+    pub source: watch::Sender<Source>,
+    /// The prefix of Redis database 0 on the members, or `None` while it is unknown.
+    pub cluster_db0_prefix: watch::Sender<Option<String>>,
 }
 
 impl FollowerState {
@@ -144,10 +156,22 @@ impl FollowerState {
             published: watch::Sender::default(),
             reports_reach_member: watch::Sender::default(),
             lacks_member: watch::Sender::default(),
+            source: watch::Sender::default(),
+            cluster_db0_prefix: watch::Sender::default(),
         }
     }
 
     pub fn publish(&self, serving: Option<Serving>, status: FollowerStatus) {
+        let source = Source {
+            cluster: status.replica.map(|(lineage, _)| lineage.cluster),
+            link_number: status.link.as_ref().map(|_| status.traffic.links_opened),
+        };
+        self.source.send_if_modified(|current| {
+            if current.cluster != source.cluster {
+                self.cluster_db0_prefix.send_replace(None);
+            }
+            std::mem::replace(current, source) != source
+        });
         let is_receiving = status.link.as_ref().map(|link| link.is_receiving);
         self.published.send_modify(|published| published.update(serving, status));
         let is_syncing = self.published.borrow().is_syncing(self.heartbeat_interval);

@@ -191,6 +191,8 @@ impl FollowerState {
             .as_ref()
             .map(|replica| hex(&replica.store.root().root_hash(&replica.digest_key.0)))
             .unwrap_or_default();
+        let db0_prefix = self.cluster_db0_prefix.borrow().clone();
+        view.settings.extend(db0_prefix.map(|prefix| (service::DB0_PREFIX_SETTING.to_owned(), prefix)));
         view.keys = counts.keys;
         view.tombstones = counts.tombstones;
         view.tree_bytes = replica.map_or(0, |replica| replica.store.tree_bytes() as u64);

@@ -4,11 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use command::exit::FatalError;
+use command::test_timeouts::response_timeout;
 use http_api::{ClientDrain, RequestLimits, RouterOptions, ServeOptions};
 use listener::TlsConfig;
 use service::{Service, ServiceHandle, ShareLimits};
 use settings::Settings;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +22,8 @@ use super::tasks;
 pub struct ClientListeners {
     pub http: TcpListener,
     pub redis: Option<TcpListener>,
+    /// The prefix of the Redis port's database 0, or `None` while it is unknown.
+    pub db0_prefix: watch::Receiver<Option<String>>,
 }
 
 impl ClientListeners {
@@ -29,7 +33,8 @@ impl ClientListeners {
             Some(address) => Some(bind_port("Redis", address, "--redis")?),
             None => None,
         };
-        Ok(Self { http, redis })
+        let (_, db0_prefix) = watch::channel(Some(settings.redis_db0_prefix.clone().unwrap_or_default()));
+        Ok(Self { http, redis, db0_prefix })
     }
 }
 
@@ -63,7 +68,7 @@ pub fn forwards_max(requests_max: usize) -> usize {
 pub fn spawn_server<S: Service>(
     service: ServiceHandle<S>,
     settings: &Settings,
-    ClientListeners { http, redis }: ClientListeners,
+    ClientListeners { http, redis, db0_prefix }: ClientListeners,
     redis_metrics: &Arc<redis_api::Metrics>,
     tls: Option<Arc<TlsConfig>>,
     client_drain: &ClientDrain,
@@ -89,7 +94,6 @@ pub fn spawn_server<S: Service>(
         // Whether `/readyz` succeeds while the node cannot reach any other member.
         ready_when_isolated: settings.ready_isolated,
         client_drain: client_drain.clone(),
-        https: tls.is_some(),
         zone: settings.zone.as_ref().map(ToString::to_string),
         limits: RequestLimits::new(
             settings.requests_max,
@@ -100,7 +104,8 @@ pub fn spawn_server<S: Service>(
     };
     let redis_options = redis_api::Options {
         allows_flush_all: settings.redis_flush_all,
-        db0_prefix: settings.redis_db0_prefix.clone().unwrap_or_default(),
+        db0_prefix,
+        decision_timeout: Arc::new(redis_api::DecisionTimeout::new(response_timeout)),
         has_local_consistency: settings.consistency == settings::Consistency::Local,
         limits: router_options.limits.clone(),
         metrics: Arc::clone(redis_metrics),

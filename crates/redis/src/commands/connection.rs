@@ -5,7 +5,7 @@ use model::{HowMany, parse_integer};
 
 use super::arguments::Arguments;
 use super::table::{self, COMMANDS, CommandSpec};
-use super::{Command, Credentials, Hello, SessionCommand, Translated};
+use super::{Command, Credentials, Hello, SessionCommand, Translated, watch_refusal};
 use crate::error::{CommandError, ErrorPrefix};
 use crate::pattern::Pattern;
 use crate::reply::{Protocol, Reply};
@@ -69,6 +69,11 @@ pub(super) fn select(mut arguments: Arguments) -> Translated {
     let database =
         arguments.database.select(number).ok_or_else(|| CommandError::new("DB index is out of range"))?;
     Ok(Command::Session(SessionCommand::Select(database)))
+}
+
+pub(super) fn watch(arguments: Arguments) -> Translated {
+    let [key] = <[_; 1]>::try_from(arguments.keys()?).map_err(|_| watch_refusal())?;
+    Ok(Command::Session(SessionCommand::Watch(key)))
 }
 
 pub(super) fn client(mut arguments: Arguments) -> Translated {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use model::{Action, Condition, Key, NewTtl, Operation, ValueType};
 
 use super::arguments::{Arguments, ExpiryUnit};
-use super::strings::replace;
-use super::{Translated, on_key, reply_with_number};
+use super::strings::{previous_string, replace};
+use super::{Combine, KeyCommand, Translated, on_each_key, on_key, read, reply_with_number};
 use crate::error::CommandError;
 use crate::reply::Reply;
 
@@ -35,6 +35,72 @@ fn set_ttl(ttl: Duration, past_expiry: PastExpiry) -> Action {
 /// Takes the owner.
 pub(super) fn release(key: Key, mut arguments: Arguments) -> Translated {
     on_key(key, decide(Condition::Equals(arguments.bytes()?), Action::Delete), reply_with_number)
+}
+
+/// Like [`release`], but replies with -1 if there is no lock.
+pub(super) fn release_unless_expired(key: Key, mut arguments: Arguments) -> Translated {
+    let operation = decide(Condition::Equals(arguments.bytes()?), Action::Delete);
+    on_key(key, Operation { returns_previous: true, ..operation }, |outcome| {
+        Reply::Integer(outcome.previous.map_or(-1, |_| outcome.number))
+    })
+}
+
+/// Like [`release`], but replies with an error code, which is 1 for another owner.
+pub(super) fn release_with_code(key: Key, mut arguments: Arguments) -> Translated {
+    let operation = decide(Condition::Equals(arguments.bytes()?), Action::Delete);
+    on_key(key, operation, |outcome| Reply::Integer(1 - outcome.number))
+}
+
+/// Takes the owner, and the new TTL in seconds. Replies with an error code: 1 for another owner, and 2 for a lock without a TTL.
+pub(super) fn refresh_with_code(key: Key, mut arguments: Arguments) -> Translated {
+    let (owner, seconds) = (arguments.bytes()?, arguments.integer()?);
+    let action = set_ttl(arguments.time_until(seconds, ExpiryUnit::Seconds)?, PastExpiry::Deletes);
+    let operation =
+        decide(Condition::All(vec![Condition::Equals(owner.clone()), Condition::WithTtl]), action);
+    on_key(key, Operation { returns_previous: true, ..operation }, move |outcome| {
+        Reply::Integer(match outcome.number {
+            1 => 0,
+            _ if previous_string(outcome).as_ref() == Some(&owner) => 2,
+            _ => 1,
+        })
+    })
+}
+
+/// Takes the owner, and the new TTL in milliseconds. It takes a lock that is free, and replies with 0 for another owner.
+pub(super) fn reacquire_or_take(key: Key, arguments: Arguments) -> Translated {
+    set_ttl_or_take(key, arguments, |replies| Reply::Integer(replies.contains(&Reply::Integer(1)).into()))
+}
+
+/// Like [`reacquire_or_take`], but replies with -1 for another owner.
+pub(super) fn reacquire_or_conflict(key: Key, arguments: Arguments) -> Translated {
+    set_ttl_or_take(key, arguments, |replies| {
+        Reply::Integer(if replies.contains(&Reply::Integer(1)) { 1 } else { -1 })
+    })
+}
+
+/// Both operations have the same key, so they form one decision.
+fn set_ttl_or_take(key: Key, mut arguments: Arguments, combine: Combine) -> Translated {
+    let (owner, millis) = (arguments.bytes()?, arguments.bytes()?);
+    let ttl = arguments.time_until_positive(&millis, ExpiryUnit::Millis)?;
+    let operations = [
+        decide(Condition::Equals(owner.clone()), Action::UpdateTtl(Some(ttl))),
+        decide(Condition::Absent, replace(owner, NewTtl::After(ttl))),
+    ];
+    on_each_key(
+        operations.map(|operation| KeyCommand::new(key.clone(), operation, reply_with_number)).into(),
+        combine,
+    )
+}
+
+/// Takes the owner, and replies with the lock's TTL in milliseconds. The other parameters are the replies for another owner,
+/// and for a lock without a TTL.
+pub(super) fn remaining_time(key: Key, mut arguments: Arguments, not_held: i64, no_ttl: i64) -> Translated {
+    let owner = arguments.bytes()?;
+    on_key(key, read(ValueType::String), move |outcome| {
+        let millis =
+            outcome.previous_ttl.map_or(no_ttl, |ttl| ttl.as_millis().try_into().unwrap_or(i64::MAX));
+        Reply::Integer(if previous_string(outcome).as_ref() == Some(&owner) { millis } else { not_held })
+    })
 }
 
 /// Takes the owner, milliseconds, and `0` if they add to the TTL instead of replacing it. A lock without a TTL is refused.

@@ -14,13 +14,16 @@ use bytes::Bytes;
 use model::{Action, HowMany, Key, Operation, Outcome, ValueType};
 use service::{Access, AccessError, Permission, Step};
 
+pub(crate) use self::scripts::{extend_request, has_unsafe_fallback, release_request};
 pub use self::table::command_names;
 pub(crate) use self::table::{COMMANDS, CommandSpec, Flag, look_up};
+pub(crate) use self::unsupported::watch_refusal;
 use crate::database::{Database, Section};
 use crate::error::CommandError;
 use crate::notifications::SubscriptionKind;
 use crate::pattern::Pattern;
 use crate::reply::{Protocol, Reply};
+use crate::retries::is_unrepeatable;
 
 type Translated = Result<Command, CommandError>;
 
@@ -66,6 +69,17 @@ pub(crate) struct AtomicCommand {
 }
 
 impl AtomicCommand {
+    pub fn is_write(&self) -> bool {
+        self.steps.iter().any(|(step, _)| step.is_write())
+    }
+
+    pub fn is_unrepeatable(&self) -> bool {
+        self.steps.iter().any(|(step, _)| match step {
+            Step::Apply(_, operation) => is_unrepeatable(operation),
+            Step::Rename { .. } => true,
+        })
+    }
+
     fn single(step: Step, to_reply: ToReply) -> Self {
         Self { steps: vec![(step, to_reply)], combine: |mut replies| replies.pop().unwrap_or(Reply::Null) }
     }
@@ -96,6 +110,8 @@ pub(crate) enum SessionCommand {
     Info(Vec<Bytes>),
     Multi,
     Discard,
+    Watch(Key),
+    Unwatch,
     Subscribe(SubscriptionKind, Vec<Bytes>),
     Unsubscribe(SubscriptionKind, Vec<Bytes>),
 }
@@ -114,6 +130,22 @@ pub(crate) struct Hello {
 }
 
 impl DataCommand {
+    pub fn is_write(&self) -> bool {
+        match self {
+            Self::Key(command) => command.operation.is_write(),
+            Self::Atomic(command) => command.is_write(),
+            Self::Range(command) => matches!(command, RangeCommand::Flush(_)),
+        }
+    }
+
+    pub fn is_unrepeatable(&self) -> bool {
+        match self {
+            Self::Key(command) => is_unrepeatable(&command.operation),
+            Self::Atomic(command) => command.is_unrepeatable(),
+            Self::Range(_) => false,
+        }
+    }
+
     /// Checks all permissions in advance, so that a command is never refused halfway. The service checks them again.
     pub fn check_access(&self, access: &Access) -> Result<(), AccessError> {
         match self {

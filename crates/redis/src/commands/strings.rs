@@ -11,7 +11,7 @@ use crate::error::CommandError;
 use crate::reply::Reply;
 
 /// Returns the previous value if it was a string. A counter is a decimal string.
-fn previous_string(outcome: Outcome) -> Option<Bytes> {
+pub(super) fn previous_string(outcome: Outcome) -> Option<Bytes> {
     match outcome.previous?.contents {
         Contents::Plain { bytes, .. } => Some(bytes),
         Contents::Counter(number) => Some(number.to_string().into()),

@@ -123,6 +123,8 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec("multi", 1, &[NoMulti, SetsMode], NO_KEYS, |_| session(SessionCommand::Multi)),
     spec("exec", 1, &[NeverQueued], NO_KEYS, |_| Ok(Command::Exec)),
     spec("discard", 1, &[NeverQueued, SetsMode], NO_KEYS, |_| session(SessionCommand::Discard)),
+    spec("watch", -2, &[NoMulti], ALL_KEYS, connection::watch),
+    spec("unwatch", 1, &[SetsMode], NO_KEYS, |_| session(SessionCommand::Unwatch)),
     spec("subscribe", -2, &[NoMulti, WhileSubscribed], NO_KEYS, |arguments| {
         session(Subscribe(Channel, arguments.rest()))
     }),

@@ -9,11 +9,6 @@ const DATA_COMMANDS: &[(&str, &str)] = &[
         "Mangrove has no Lua interpreter. Use SET with NX, INCR, MULTI, or EVAL with a script that docs/build/redis.md lists",
     ),
     (
-        "watch",
-        "Members accept plain writes independently, so none can guarantee that keys are unchanged. Use SET with NX, \
-         INCR, a lock, or If-Match over HTTP",
-    ),
-    (
         "lpush rpush lpushx rpushx lpop rpop blpop brpop lrange llen lindex lset lrem ltrim linsert lpos lmove blmove \
          lmpop blmpop rpoplpush brpoplpush xadd xread xreadgroup xrange xrevrange xlen xgroup xack xdel xtrim xinfo",
         "Lists, streams and queues need a leader, and Mangrove has none. Use a message queue, or one key per item",
@@ -72,7 +67,6 @@ const SERVER_COMMANDS: &[(&str, &str)] = &[
         "Every write goes to disk, and there is no RDB file. Use mangrove export for backups",
     ),
     ("monitor", "A node sees only its own clients' commands. Use mangrove watch to see all changes"),
-    ("unwatch", "Mangrove has no WATCH"),
     ("acl", "Access tokens hold the permissions. Use mangrove token"),
 ];
 
@@ -90,6 +84,15 @@ pub(super) fn explain(name: &[u8]) -> CommandError {
         Some(explanation) => CommandError::refused(message(explanation)),
         None => CommandError::new(message(find(SERVER_COMMANDS).unwrap_or(GENERAL_EXPLANATION))),
     }
+}
+
+/// `WATCH` exists only for locks. For any other key, it fails like an unsupported command, which clients recognize.
+pub(crate) fn watch_refusal() -> CommandError {
+    CommandError::refused(
+        "unknown command 'WATCH'. Members accept plain writes independently, so none can guarantee that keys are \
+         unchanged. WATCH only serves to release or extend one lock, which is a string with a TTL. Use SET with NX, \
+         INCR, a lock, or If-Match over HTTP.",
+    )
 }
 
 pub(super) fn explain_subcommand<'a>(

@@ -7,7 +7,9 @@
 pub(crate) mod wire;
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use model::{Dot, HowMany, Key};
@@ -16,9 +18,11 @@ use service::{
     ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER, REDACTED_DETAIL, Readiness, Resource, Service,
     ServiceError, ServiceHandle, public_reason,
 };
+use tokio::time::Instant;
 
 use crate::error::{CommandError, ErrorPrefix};
 use crate::reply::Reply;
+use crate::retries::{overdue, until};
 
 /// A connection remembers only its latest overdue writes.
 const OVERDUE_WRITES_MAX: usize = 64;
@@ -32,11 +36,18 @@ pub(crate) struct Forwarding {
     forwarder: Arc<dyn Forwarder>,
     authorization: Option<Bytes>,
     overdue_writes: VecDeque<(Key, Dot)>,
+    /// The time that the seed has needed for its last response.
+    pub response_time: Duration,
 }
 
 impl Forwarding {
     pub fn new(forwarder: Arc<dyn Forwarder>) -> Self {
-        Self { forwarder, authorization: None, overdue_writes: VecDeque::new() }
+        Self {
+            forwarder,
+            authorization: None,
+            overdue_writes: VecDeque::new(),
+            response_time: Duration::ZERO,
+        }
     }
 
     /// Keeps the client's password, because the member may require a token even if this follower does not. Returns
@@ -56,6 +67,7 @@ impl Forwarding {
         w: HowMany,
         body: Bytes,
         reply_count: usize,
+        deadline: Option<Instant>,
     ) -> Result<Vec<Reply>, CommandError> {
         // The client could not read its write back.
         if let Readiness::NotReady(reason) = service.readiness(access) {
@@ -72,15 +84,19 @@ impl Forwarding {
             headers.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
         let request =
             ForwardedRequest { method: "POST".into(), target: FORWARDED_REDIS_PATH.into(), headers, body };
-        let share = service.acquire_share(access, Resource::Forwards, || false).await?;
-        let response = self.forwarder.forward(request).await.map_err(|error| send_error(error, access))?;
+        let share = until(deadline, pin!(service.acquire_share(access, Resource::Forwards, || false))).await;
+        let share = share.ok_or_else(CommandError::overloaded)??;
+        let started_at = Instant::now();
+        let response = until(deadline, pin!(self.forwarder.forward(request))).await;
+        self.response_time = started_at.elapsed();
+        let response = response.ok_or_else(overdue)?.map_err(|error| send_error(error, access))?;
         drop(share);
         if response.status != 200 {
             return Err(status_error(&response));
         }
         let (replies, expected) =
             wire::decode_response(response.body, reply_count).ok_or_else(invalid_response)?;
-        if !self.forwarder.wait_for_replication(expected.clone()).await {
+        if !self.has_replicated(expected.clone(), deadline).await {
             for state in expected {
                 let ExpectedState::HasWrite { key, dot } = state else { continue };
                 self.overdue_writes.retain(|(other, _)| *other != key);
@@ -91,21 +107,21 @@ impl Forwarding {
         Ok(replies)
     }
 
+    async fn has_replicated(&self, expected: Vec<ExpectedState>, deadline: Option<Instant>) -> bool {
+        until(deadline, pin!(self.forwarder.wait_for_replication(expected))).await == Some(true)
+    }
+
     pub fn has_overdue_writes(&self) -> bool {
         !self.overdue_writes.is_empty()
     }
 
     /// Fails if a read of `key` would miss an overdue write.
-    pub async fn check_readable(&mut self, key: &Key) -> Result<(), CommandError> {
+    pub async fn check_readable(&mut self, key: &Key, deadline: Option<Instant>) -> Result<(), CommandError> {
         let Some(&(_, dot)) = self.overdue_writes.iter().find(|(other, _)| other == key) else {
             return Ok(());
         };
         for _ in 0..OVERDUE_WAITS_MAX {
-            if self
-                .forwarder
-                .wait_for_replication(vec![ExpectedState::HasWrite { key: key.clone(), dot }])
-                .await
-            {
+            if self.has_replicated(vec![ExpectedState::HasWrite { key: key.clone(), dot }], deadline).await {
                 self.overdue_writes.retain(|(other, _)| other != key);
                 return Ok(());
             }
@@ -141,8 +157,10 @@ fn status_error(response: &ForwardedResponse) -> CommandError {
             "The members require a valid access token for writes. Use one as the password.",
         ),
         (403, Ok(problem)) => CommandError::with_prefix(ErrorPrefix::NoPerm, problem.detail),
-        // A relay between this follower and the member has received no response.
-        (_, Ok(problem)) if problem.slug() == "timed-out" => CommandError::outcome_unknown(problem.detail),
+        // A relay between this follower and the member has received no response, or a node has failed halfway.
+        (status, Ok(problem)) if problem.slug() == "timed-out" || status == 500 => {
+            CommandError::outcome_unknown(problem.detail)
+        }
         (_, Ok(problem)) => {
             CommandError::unavailable(format!("this follower's seed failed: {}", problem.detail))
         }

@@ -44,7 +44,7 @@ pub fn encode_request(
     let header = vec![
         if mode == Mode::Pipeline { "pipeline" } else { "transaction" }.into(),
         database.number().to_string().into(),
-        options.db0_prefix.clone().into(),
+        database.zero_prefix(),
         if options.allows_flush_all { "1" } else { "0" }.into(),
     ];
     let to_array = |words: Vec<Bytes>| Reply::Array(words.into_iter().map(Reply::Bulk).collect());
@@ -64,8 +64,7 @@ pub fn decode_header(words: &[Bytes], options: &Options) -> Option<(Mode, Databa
     };
     let prefix =
         str::from_utf8(prefix).ok().filter(|prefix| prefix.is_empty() || is_valid_db0_prefix(prefix))?;
-    let options =
-        Options { db0_prefix: prefix.to_owned(), allows_flush_all: flush_all == "1", ..options.clone() };
+    let options = Options { allows_flush_all: flush_all == "1", ..options.clone() };
     Some((mode, Database::zero(prefix).select(parse_integer(number)?)?, options))
 }
 

@@ -46,7 +46,10 @@ impl OutcomeCollector for ReplyCollector<'_> {
 
 impl<S: Service> Keyspace<'_, S> {
     /// Returns the reply to each command. After an error, none of them has changed anything, unless the error says otherwise.
-    pub async fn run_atomically(&mut self, commands: Vec<AtomicCommand>) -> Result<Vec<Reply>, CommandError> {
+    pub(super) async fn run_atomically(
+        &mut self,
+        commands: Vec<AtomicCommand>,
+    ) -> Result<Vec<Reply>, CommandError> {
         let shapes = Vec::from_iter(commands.iter().map(|command| (command.steps.len(), command.combine)));
         let step_count: usize = shapes.iter().map(|(step_count, _)| step_count).sum();
         let _memory = self.charge_request(step_count * STEP_OVERHEAD_BYTES)?;
@@ -55,8 +58,9 @@ impl<S: Service> Keyspace<'_, S> {
         if let Some(forwarding) =
             self.forwarding.as_mut().filter(|forwarding| forwarding.has_overdue_writes())
         {
+            let deadline = self.output.retry_guard.deadline();
             for key in steps.iter().flat_map(Step::keys) {
-                forwarding.check_readable(key).await?;
+                forwarding.check_readable(key, deadline).await?;
             }
         }
         let replies = self.run_steps(&steps, &converters).await?;
@@ -81,6 +85,7 @@ impl<S: Service> Keyspace<'_, S> {
         steps: &[Step],
         converters: &[ToReply],
     ) -> Result<Vec<(Reply, Option<i64>)>, CommandError> {
+        let timeout = self.output.retry_guard.decision_timeout();
         let mut collector = ReplyCollector {
             converters,
             output: self.output,
@@ -94,7 +99,7 @@ impl<S: Service> Keyspace<'_, S> {
             let pending = match self
                 .server
                 .service
-                .start_transaction(self.access, self.w, part, &mut collector)
+                .start_transaction(self.access, self.w, timeout, part, &mut collector)
                 .await
             {
                 Ok(pending) => pending,

@@ -111,6 +111,8 @@ impl<S: Service> Executor<S> {
             write_report: Some(WriteReport::default()),
             ..Session::without_connection(Arc::new(server), follower, requester)
         };
+        // The header has the follower's prefix.
+        session.zero_prefix.is_known = true;
         session.output.protocol = Protocol::Resp3;
         Some((mode, session))
     }

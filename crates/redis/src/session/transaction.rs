@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use model::{Action, HowMany, Key, Operation};
+use model::{Action, Key, Operation};
 use service::{Service, Step};
 
 use super::{REQUEST_BYTES_MAX, Session, request_bytes, request_too_long};
@@ -18,7 +18,7 @@ pub(super) struct Transaction {
     pub requests: Vec<(&'static CommandSpec, Vec<Bytes>)>,
     pub bytes: usize,
     /// The database that the next queued command will use.
-    database: Database,
+    pub database: Database,
     contents: Contents,
     /// Whether a command was refused. `EXEC` then runs none.
     has_failed: bool,
@@ -30,6 +30,7 @@ pub(super) struct Transaction {
 struct Contents {
     has_key_command: bool,
     has_write: bool,
+    has_unrepeatable_write: bool,
     has_listing_after_write: bool,
     has_flush: bool,
     returns_value: bool,
@@ -42,6 +43,7 @@ struct Contents {
 
 impl Contents {
     fn add(&mut self, command: &DataCommand) -> Result<(), CommandError> {
+        self.has_unrepeatable_write |= command.is_unrepeatable();
         match command {
             DataCommand::Key(command) => self.add_operation(&command.key, &command.operation),
             DataCommand::Atomic(command) => command.steps.iter().try_for_each(|(step, _)| match step {
@@ -100,6 +102,10 @@ enum Pending {
 }
 
 impl Transaction {
+    pub fn is_unrepeatable(&self) -> bool {
+        self.contents.has_unrepeatable_write
+    }
+
     /// Returns whether a value may be gone once it has been read, so that the client cannot repeat the read.
     pub fn may_return_deleted_value(&self) -> bool {
         self.contents.returns_value && self.contents.deletes_key
@@ -108,7 +114,7 @@ impl Transaction {
 
 impl<S: Service> Session<S> {
     pub(super) fn begin_transaction(&mut self) {
-        let uses_majority = self.w != HowMany::ONE && !self.server.options.has_local_consistency;
+        let uses_majority = self.uses_majority();
         self.transaction = Some(Transaction {
             requests: Vec::new(),
             bytes: 0,
@@ -155,15 +161,19 @@ impl<S: Service> Session<S> {
     /// Runs a transaction. The commands that change the connection's state wait for the atomic step, which may be refused.
     pub(super) async fn exec(&mut self) -> Result<Reply, CommandError> {
         let transaction = self.transaction.take().ok_or_else(|| CommandError::new("EXEC without MULTI"))?;
+        let watch = self.watch.take();
         if transaction.has_failed {
             return Err(transaction_aborted(" previous errors."));
+        }
+        if let Some(watch) = watch {
+            return self.exec_watched(watch, transaction).await;
         }
         if self.forwarding.is_some() && transaction.requests.iter().any(|(spec, _)| spec.has(Flag::Write)) {
             return self.forward_transaction(transaction).await;
         }
         let (commands, atomic_commands) = self.prepare(transaction).await;
         let mut atomic_replies =
-            self.keyspace()?.run_atomically(atomic_commands).await.map_err(to_exec_error)?.into_iter();
+            self.keyspace()?.run_transaction(atomic_commands).await.map_err(to_exec_error)?.into_iter();
         let mut replies = Vec::with_capacity(commands.len());
         for command in commands {
             match command {
@@ -183,7 +193,7 @@ impl<S: Service> Session<S> {
         let mut has_write = false;
         for (spec, arguments) in transaction.requests {
             let mut add_atomic = |command: AtomicCommand| {
-                let is_write = command.steps.iter().any(|(step, _)| step.is_write());
+                let is_write = command.is_write();
                 atomic_commands.push(command);
                 is_write
             };

@@ -170,12 +170,13 @@ impl<S: Service> ServiceHandle<S> {
         &self,
         access: &Access,
         w: model::HowMany,
+        decision_timeout: std::time::Duration,
         updates: Vec<UpdateRequest>,
     ) -> Result<PendingUpdates, ServiceError> {
         for update in &updates {
             access.check_operation(&update.key, &update.operation)?;
         }
-        let request = UpdatesRequest { author: access.author(), w, updates };
+        let request = UpdatesRequest { author: access.author(), w, decision_timeout, updates };
         let PendingUpdates { responses, mut acknowledgement } =
             self.service.start_updates(request).await.map_err(|error| access.redact_error(error))?;
         redact_acknowledgement(&mut acknowledgement, access);

@@ -12,11 +12,12 @@ impl<S: Service> ServiceHandle<S> {
         &self,
         access: &Access,
         w: model::HowMany,
+        decision_timeout: std::time::Duration,
         steps: &[Step],
         collector: &mut dyn OutcomeCollector,
     ) -> Result<PendingTransaction, TransactionError> {
         steps.iter().try_for_each(|step| step.check_access(access)).map_err(ServiceError::from)?;
-        let request = TransactionRequest { author: access.author(), w, steps };
+        let request = TransactionRequest { author: access.author(), w, decision_timeout, steps };
         match self.service.start_transaction(request, collector).await {
             Ok(mut pending) => {
                 redact_acknowledgement(&mut pending.acknowledgement, access);

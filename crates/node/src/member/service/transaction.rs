@@ -60,8 +60,12 @@ impl MemberService {
     ) -> Result<PendingTransaction, TransactionError> {
         let decided_keys = decided_keys(request.steps);
         if !decided_keys.is_empty() {
-            let options =
-                WriteOptions { author: request.author.clone(), w: request.w, ..WriteOptions::default() };
+            let options = WriteOptions {
+                author: request.author.clone(),
+                w: request.w,
+                timeout: Some(request.decision_timeout),
+                ..WriteOptions::default()
+            };
             if self.needs_votes(&options)
                 && let Some(pending) =
                     Box::pin(self.decide_transaction(&request, &options, &decided_keys, collector)).await?

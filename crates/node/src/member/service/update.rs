@@ -80,10 +80,11 @@ impl MemberService {
 
     /// Admits the updates of a pipeline once, and applies them in groups.
     pub async fn start_updates(&self, request: UpdatesRequest) -> Result<PendingUpdates, ServiceError> {
-        let UpdatesRequest { author, w, updates } = request;
+        let UpdatesRequest { author, w, decision_timeout, updates } = request;
         let options = WriteOptions { author, w, ..WriteOptions::default() };
         if updates.iter().any(UpdateRequest::is_conditional) && self.needs_votes(&options) {
-            return self.await_decision(Box::pin(self.start_mixed_updates(&options, updates)).map(Ok)).await;
+            let mixed = self.start_mixed_updates(&options, decision_timeout, updates);
+            return self.await_decision(Box::pin(mixed).map(Ok)).await;
         }
         self.start_local_updates(&options, updates).await
     }
@@ -92,9 +93,11 @@ impl MemberService {
     async fn start_mixed_updates(
         &self,
         options: &WriteOptions,
+        decision_timeout: Duration,
         updates: Vec<UpdateRequest>,
     ) -> PendingUpdates {
-        let mut decided = DecidedWrites::new(self, options);
+        let decision_options = WriteOptions { timeout: Some(decision_timeout), ..options.clone() };
+        let mut decided = DecidedWrites::new(self, &decision_options);
         let mut responses = Vec::with_capacity(updates.len());
         let mut acknowledgements = Vec::new();
         for (is_decided, run) in split_into_runs(updates) {
