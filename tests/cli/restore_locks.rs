@@ -5,7 +5,9 @@ use std::fs;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Api, Cluster, FAST_REPAIR, RedisClient, parse_json, run_cli};
+use crate::support::{
+    Api, Cluster, FAST_REPAIR, RedisClient, Response, WAIT_TIMEOUT, parse_json, run_cli, wait_until,
+};
 
 const FLAGS: &[&str] = &["--history-prefix=app/", "--allow-drills"];
 
@@ -24,6 +26,16 @@ fn take(api: Api, key: &str, holder: &str) -> String {
     let response = api.send(Method::PUT, &format!("/v1/kv/{key}?ttl=1h"), &headers, value.clone()).unwrap();
     assert_eq!(response.status, 201, "{}", response.text());
     value
+}
+
+fn put_if(api: Api, key: &str, condition: (&str, &str), value: &str) -> Response {
+    api.send(Method::PUT, &format!("/v1/kv/{key}"), &[condition], value.to_owned()).unwrap()
+}
+
+fn export(cluster: &Cluster) -> String {
+    let file = cluster.temp_dir().join("export").display().to_string();
+    cli(cluster.api(0), &format!("export {file}"), 0);
+    file
 }
 
 #[track_caller]
@@ -64,7 +76,7 @@ fn restore_spares_locks_and_restores_sessions() {
             .map(|(key, holder)| (key, take(api, key, holder)));
 
         for flag in ["--dry-run", "--yes"] {
-            let report = cli(api, &format!("import {file} --restore --delete-added {flag}"), 0);
+            let report = cli(api, &format!("import {file} --restore --delete-added {flag}"), 3);
             let locks = [
                 "app/new",
                 "app/new%23waiters/1",
@@ -93,20 +105,139 @@ fn restore_spares_locks_and_restores_sessions() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn restore_spares_a_lock_that_is_renewed_after_the_watermark() {
+    for size in [1, 3] {
+        let (cluster, mut redis) = start(size);
+        let (api, file) = (cluster.api(0), export(&cluster));
+        redis.expect(&[("SET lock holder NX PX 3600000", "OK")]);
+        let taken_at = jiff::Timestamp::now();
+        wait_until("the watermark passes the lock", 2 * WAIT_TIMEOUT, || {
+            let status = &api.fetch("/v1/cluster")?.json()["forgetting"];
+            let watermark = status["watermark"].as_str().and_then(|text| text.parse().ok());
+            api.put("marker", "");
+            (watermark > Some(taken_at)).then_some(()).ok_or(status.to_string())
+        });
+        redis.expect(&[("PEXPIRE lock 3600000", "1")]);
+        let report = cli(api, &format!("import {file} --restore --delete-added --yes"), 3);
+        assert_eq!(skipped_keys(&report), ["lock"]);
+        redis.expect(&[("GET lock", "holder")]);
+    }
+}
+
+#[test]
+fn restore_spares_redis_locks_without_ttls_and_restores_permanent_data() {
+    for size in [1, 3] {
+        let (cluster, mut redis) = start(size);
+        let api = cluster.api(0);
+        assert_eq!(put_if(api, "config", ("if-none-match", "*"), "good").status, 201);
+        redis.expect(&[("SET passed-on first NX", "OK"), ("SET string good", "OK")]);
+        let file = export(&cluster);
+        put_if(api, "config", ("if-match", "*"), "bad");
+        redis.expect(&[
+            ("SET string bad XX", "OK"),
+            ("DEL passed-on", "1"),
+            ("SET passed-on second NX", "OK"),
+            ("SETNX new second", "1"),
+            ("SETNX two-steps second", "1"),
+            ("EXPIRE two-steps 3600", "1"),
+        ]);
+        let report = cli(api, &format!("import {file} --restore --delete-added --yes"), 3);
+        assert_eq!(skipped_keys(&report), ["new", "passed-on", "two-steps"], "{size} members");
+        redis.expect(&[("GET passed-on", "second"), ("GET config", "good"), ("GET string", "good")]);
+        redis.expect(&[("EXISTS new two-steps", "2"), ("TTL new", "-1")]);
+    }
+}
+
+#[test]
+fn flag_overwrites_possible_locks_and_spares_own_ones() {
+    let (cluster, mut redis) = start(1);
+    let api = cluster.api(0);
+    redis.expect(&[("SET app/session good NX EX 3600", "OK")]);
+    let file = export(&cluster);
+    let lock = take(api, "app/lock", "holder");
+    let damage = [("SET app/session bad XX KEEPTTL", "OK"), ("SET app/added bad NX EX 3600", "OK")];
+    let is_restored = [("GET app/session", "good"), ("EXISTS app/added", "0")];
+
+    redis.expect(&damage);
+    let import = format!("import {file} --restore --delete-added --yes");
+    assert_eq!(skipped_keys(&cli(api, &import, 3)), ["app/added", "app/lock", "app/session"]);
+    assert_eq!(skipped_keys(&cli(api, &format!("{import} --overwrite-possible-locks"), 0)), ["app/lock"]);
+    redis.expect(&is_restored);
+
+    redis.expect(&damage);
+    let id = cli(api, "history app/session", 0)["changes"][0]["id"].as_str().unwrap().to_owned();
+    assert_eq!(cli(api, &format!("undo {id} --yes"), 3)["locked"], 1);
+    assert_eq!(cli(api, &format!("undo {id} --yes --overwrite-possible-locks"), 0)["restored"], 1);
+    cli(api, &format!("undo --prefix app/ --to {id} --yes --overwrite-possible-locks"), 0);
+    redis.expect(&is_restored);
+    assert_eq!(api.get_text("app/lock"), Some(lock));
+}
+
+#[test]
+fn import_after_total_loss_is_complete() {
+    let (lost, mut redis) = start(1);
+    let api = lost.api(0);
+    let bearer = take(api, "app/conditional", "Bearer");
+    for (key, content_type) in [("app/text", "text/plain"), ("app/utf8", "text/plain; charset=utf-8")] {
+        let target = format!("/v1/kv/{key}?ttl=1h");
+        api.send(Method::PUT, &target, &[("content-type", content_type)], bearer.clone()).unwrap();
+    }
+    redis.expect(&[("SET app/claim first NX", "OK"), ("SET app/siblings first NX EX 3600", "OK")]);
+    let unrelated = api.put("app/siblings?ttl=1h&add=true", "second");
+    assert_eq!(api.siblings("app/siblings").values.len(), 2, "{}", unrelated.text());
+    let file = export(&lost);
+
+    for size in [1, 3] {
+        let (cluster, _) = start(size);
+        let api = cluster.api(0);
+        cli(api, "quota set app/ 1", 0);
+        assert_eq!(cli(api, &format!("import {file}"), 0)["brought"], 6);
+        assert_eq!(cli(api, &format!("import {file}"), 0)["there"], 6);
+        assert_eq!(api.get_text("app/text"), Some(bearer.clone()));
+    }
+}
+
+#[test]
+fn sole_member_with_marks_grows_and_keeps_deciding() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
+    let (mut fence, key) = (0, "lock?ttl=1h");
+    let mut decide = |api: Api, condition| {
+        let response = put_if(api, key, condition, "holder");
+        let next: u64 = response.header("mangrove-fence").unwrap_or_default().parse().unwrap_or_default();
+        assert!(next > fence, "{next} after {fence}: {}", response.text());
+        fence = next;
+        assert_eq!(put_if(api, key, ("if-none-match", "*"), "rival").status, 412);
+    };
+    decide(cluster.api(0), ("if-none-match", "*"));
+    decide(cluster.api(0), ("if-match", "*"));
+    for name in ["n2", "n3"] {
+        cluster.add_node(name, FAST_REPAIR);
+        cluster.start_all();
+        cluster.wait_equal_roots();
+        cluster.apis().into_iter().for_each(|api| decide(api, ("if-match", "*")));
+    }
+}
+
+#[test]
 fn import_at_a_member_that_lacks_the_holders_hides_none() {
     let (cluster, mut redis) = start(3);
     let (stale, current) = (cluster.api(0), cluster.api(1));
     let file = cluster.temp_dir().join("export").display().to_string();
     take(stale, "own", "first");
-    redis.expect(&[("SET redis first NX EX 3600", "OK")]);
+    redis.expect(&[("SET redis first NX EX 3600", "OK"), ("SET data first NX", "OK")]);
     cli(stale, &format!("export {file}"), 0);
-    ["own?w=all", "redis?w=all"].iter().for_each(|key| drop(stale.delete(key)));
+    ["own?w=all", "redis?w=all", "data?w=all"].iter().for_each(|key| drop(stale.delete(key)));
     stale.isolate("5m");
     let held = ["own", "redis"].map(|key| (key, take(current, key, "second")));
     cluster.nodes[0].wait_view("its peers are down", |view| view.all_peers_are("down"));
 
     let report = cli(stale, &format!("import {file} --restore --yes"), 1);
-    assert_eq!((skipped_keys(&report), &report["refused"][0]["key"]), (vec!["own"], &json!("redis")));
+    assert_eq!((skipped_keys(&report), &report["refused_entries"]), (vec!["own"], &json!(2)));
+    // A minority can still be repaired with such values.
+    let forced =
+        cli(stale, &format!("import {file} --prefix data --restore --yes --overwrite-possible-locks"), 0);
+    assert_eq!(forced["brought_back"], 1, "{forced}");
     cluster.heal(0);
     cluster.wait_equal_roots();
     for (key, value) in held {

@@ -148,6 +148,9 @@ pub struct UndoRequest {
     pub dry_run: bool,
     /// Whether to proceed although members are down. A later write that only they have is concurrent with the undo.
     pub force: bool,
+    /// Whether to treat possible locks as data, and to spare only the locks of Mangrove's command and libraries.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub overwrite_possible_locks: bool,
     /// The `next` of the previous response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<String>,
@@ -221,6 +224,8 @@ pub struct RestoreRequest {
     pub dry_run: bool,
     /// Whether to proceed although the history since that time is incomplete.
     pub force: bool,
+    /// Whether to treat possible locks as data, and to spare only the locks of Mangrove's command and libraries.
+    pub overwrite_possible_locks: bool,
     /// The `next` of the previous response.
     pub start: Option<String>,
 }

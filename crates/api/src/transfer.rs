@@ -71,13 +71,16 @@ enum ImportChange {
 pub struct Skipped {
     /// The key, percent-encoded in JSON.
     pub key: String,
-    /// The counter that includes the key's values: `locked`, `newer` or `deleted`.
+    /// `locked` for a lock of Mangrove's command or libraries, `possible_lock` for a value that may be a lock or data, `newer` or
+    /// `deleted`. The counter `locked` includes the first two.
     pub reason: String,
 }
 
 impl Skipped {
-    /// The `reason` of a lock.
+    /// The `reason` of a lock of Mangrove's command or libraries.
     pub const LOCKED: &str = "locked";
+    /// The `reason` of a value that may be a lock or data.
+    pub const POSSIBLE_LOCK: &str = "possible_lock";
     /// The `reason` of a key that has another value.
     pub const NEWER: &str = "newer";
     /// The `reason` of a key that was deleted.

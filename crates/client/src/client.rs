@@ -94,6 +94,7 @@ pub struct Client {
     pub(crate) request_timeout: Duration,
     pub(crate) allows_slow_transfers: bool,
     pub(crate) is_import: bool,
+    pub(crate) overwrites_possible_locks: bool,
     pub(crate) on_degraded_write: fn(),
     pub(crate) retry_timeout: Duration,
     pub(crate) response_bytes_max: usize,
@@ -293,6 +294,13 @@ impl Client {
         Self { is_import: true, ..self }
     }
 
+    /// Sets whether this client's imports and recoveries treat possible locks as data. They then spare only the locks of
+    /// Mangrove's command and libraries.
+    #[must_use]
+    pub fn overwrite_possible_locks(self, overwrites_possible_locks: bool) -> Self {
+        Self { overwrites_possible_locks, ..self }
+    }
+
     /// Calls `notify` for each write that has succeeded although no majority of the members took part.
     #[must_use]
     pub fn on_degraded_write(self, notify: fn()) -> Self {
@@ -311,6 +319,7 @@ impl Client {
             // The default timeout is an idle timeout, whereas one that the user chose is a deadline.
             allows_slow_transfers: options.request_time_max == ClientOptions::default().request_time_max,
             is_import: false,
+            overwrites_possible_locks: false,
             on_degraded_write: || {},
             retry_timeout: options.retry_time_max,
             response_bytes_max: options.answer_bytes_max,

@@ -63,6 +63,7 @@ impl Client {
                 ("to", json!(request.to)),
                 ("dry_run", json!(request.dry_run)),
                 ("force", json!(request.force)),
+                ("overwrite_possible_locks", json!(request.overwrite_possible_locks.then_some(true))),
                 ("start", json!(start)),
             ];
             let body: serde_json::Value = fields.into_iter().filter(|(_, value)| !value.is_null()).collect();

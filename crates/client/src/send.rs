@@ -383,6 +383,11 @@ impl Client {
         if self.is_import {
             http_request.headers_mut().insert("mangrove-import", HeaderValue::from_static("true"));
         }
+        if self.overwrites_possible_locks {
+            http_request
+                .headers_mut()
+                .insert("mangrove-possible-locks", HeaderValue::from_static("overwrite"));
+        }
         let connection = capture_connection(&mut http_request);
         let result = match limit {
             TimeLimit::Idle(limit) => self.connections.http.send_with_idle_timeout(http_request, limit).await,

@@ -304,7 +304,7 @@ define_rules! {
     /// The slot may hold a proposal that has lost against the one in the entry.
     IgnoreSettledProposals(C7) = "a proposal at or below the entry's mark, its floor or the watermark is ignored",
     /// The mark would otherwise vanish with the expired entry, and an older proposal would be open again.
-    MarkNeverExpires(C8) = "an entry with a mark is removed only by the watermark",
+    MarkNeverExpires(C8) = "an entry whose mark is a ballot is removed only by the watermark",
     /// A later plain write of the same run would otherwise cover the dot of an open proposal, and so erase it unseen.
     ProposalsHaveOwnWriter(C9) = "proposals use a second writer ID of the incarnation",
     /// One read could otherwise see a proposal that a later read misses, or miss one that is already chosen.

@@ -44,6 +44,11 @@ pub(crate) const TRACE_PARENT: HeaderName = HeaderName::from_static("traceparent
 /// Marks the ordinary writes with which `mangrove import` stores files and deletes added keys.
 pub(crate) const IMPORT: HeaderName = HeaderName::from_static("mangrove-import");
 
+/// Returns whether an import or a recovery is to treat possible locks as data.
+pub(crate) fn overwrites_possible_locks(headers: &axum::http::HeaderMap) -> bool {
+    headers.get("mangrove-possible-locks").is_some_and(|value| value == "overwrite")
+}
+
 /// The `WWW-Authenticate` challenge of a 401. It uses the Bearer scheme, so browsers do not show their own
 /// login dialog on top of the sign-in page.
 pub(crate) const CHALLENGE: HeaderValue = HeaderValue::from_static("Bearer realm=\"mangrove\"");

@@ -57,7 +57,8 @@ impl Context {
     }
 
     /// Returns the *mark*, which is the ballot of the last conditional write that a majority has chosen and that the entry
-    /// includes. It is [`Hlc::ZERO`] if there is none above the floor.
+    /// includes. A sole member has no ballots, and [makes its own marks](crate::Entry::mark_sole_decision). The result is
+    /// [`Hlc::ZERO`] if there is no mark above the floor.
     pub fn mark(&self) -> Hlc {
         self.versions.get(WriterId::MARK).unwrap_or_default()
     }

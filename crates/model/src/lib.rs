@@ -83,7 +83,7 @@ pub use export::{
 };
 pub use ids::{ClusterId, DigestKey, Hash, IdError, NodeId, WriterId};
 pub use key::{KEY_BYTES_MAX, Key, KeyError, RESERVED_PREFIX, Token, prefix_from_percent, prefix_to_percent};
-pub use lock::has_lock_format;
+pub use lock::{Lock, has_lock_format};
 pub use operation::{Action, Condition, NewTtl, Operation, Outcome, Part};
 pub use options::{HowMany, HowManyError, Preconditions, SiblingSelection, Tags, TagsError};
 pub use patch::Patch;

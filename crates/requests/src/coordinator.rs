@@ -294,9 +294,12 @@ pub fn delete(
 }
 
 /// Raises the context's floor to the watermark, and drops the per-writer timestamps that the floor covers.
+///
+/// The floor stays below the mark of a lock, unless the context is full. A lower floor only costs space.
 pub(crate) fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> Entry {
     if limits.rules.is_enabled(Rule::ExactContexts) {
-        entry.raise_floor(watermark);
+        let is_full = entry.context().writer_count() >= limits.context_writers_max;
+        entry.raise_floor(if is_full { watermark } else { watermark.min(entry.floor_max()) });
         return entry;
     }
     // Only the simulator reaches this code. It unsafely truncates the context to the two latest writers and

@@ -10,6 +10,7 @@ use model::{Action, ClientContext, Entry, HowMany, Key, Operation, Outcome, Prec
 use parking_lot::Mutex;
 
 use crate::coordinator::{Visibility, WriteLimitError, WriteLimits};
+use crate::import::ImportOptions;
 use crate::operations::{self, EntryEditor, OperationError};
 use crate::quotas::{QuotaReservation, QuotaTable, QuotaTransaction};
 use crate::{PlainWriteEffect, ServingSnapshot, WriteOp, WriteRejection};
@@ -27,6 +28,8 @@ pub enum DecidedEdit {
     Plain(WriteOp, Option<ClientContext>),
     /// The operations run in order. One that fails does not stop the others.
     Operations(Vec<Operation>),
+    /// See [`EntryEditor::import_if_absent`]. The effect is an empty list of operations.
+    ImportIfAbsent(Arc<Entry>, ImportOptions),
 }
 
 impl DecidedEdit {
@@ -127,6 +130,9 @@ impl DecidedRequest {
                 let (edited, effect) = editor.apply_plain(entry, op, client_context.as_ref())?;
                 (edited, DecidedEffect::Plain(effect))
             }
+            DecidedEdit::ImportIfAbsent(earlier, options) => {
+                (editor.import_if_absent(entry, earlier, *options)?, DecidedEffect::Operations(Vec::new()))
+            }
             DecidedEdit::Operations(operations) => {
                 let context_before = entry.context().clone();
                 let outcomes = operations.iter().map(|operation| match operation.is_write() {
@@ -163,6 +169,7 @@ impl Change for DecidedRequest {
         self.conditions.are_met_by(&values)
             && match &self.edit {
                 DecidedEdit::Plain(..) => true,
+                DecidedEdit::ImportIfAbsent(..) => values.is_empty(),
                 DecidedEdit::Operations(operations) => operations.iter().any(may_change),
             }
     }
@@ -170,6 +177,7 @@ impl Change for DecidedRequest {
     fn needs_space(&self) -> bool {
         match &self.edit {
             DecidedEdit::Plain(op, _) => !matches!(op, WriteOp::Delete),
+            DecidedEdit::ImportIfAbsent(..) => true,
             DecidedEdit::Operations(operations) => {
                 operations.iter().any(|operation| !matches!(operation.action, Action::Read | Action::Delete))
             }

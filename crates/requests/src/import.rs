@@ -37,6 +37,9 @@ pub struct ImportOptions {
 }
 
 impl ImportOptions {
+    /// Returns a key to an earlier entry of this cluster, whatever has happened since.
+    pub const RESTORE: Self = Self { is_same_cluster: true, undelete: true, restore: true, dry_run: false };
+
     pub fn should_import(self, status: ImportStatus) -> bool {
         match status {
             ImportStatus::Missing => true,

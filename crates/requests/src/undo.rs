@@ -168,13 +168,7 @@ impl Plan {
                     return Ok(editor.write(entry, &WriteOp::Delete, None)?.0);
                 }
                 Edit::Replace(target) => {
-                    let options = ImportOptions {
-                        is_same_cluster: true,
-                        undelete: true,
-                        restore: true,
-                        dry_run: false,
-                    };
-                    return Ok(import_entry(&entry, &target, options, editor)?.entry);
+                    return Ok(import_entry(&entry, &target, ImportOptions::RESTORE, editor)?.entry);
                 }
                 Edit::Components(action) => _ = editor.run(&mut entry, current.as_ref(), &action)?,
                 Edit::Base(number) => {

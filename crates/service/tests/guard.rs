@@ -85,6 +85,7 @@ fn import_request(names: &[&str]) -> ImportRequest {
         undelete: true,
         restore: true,
         includes_tokens: false,
+        overwrites_possible_locks: false,
         dry_run: false,
     }
 }

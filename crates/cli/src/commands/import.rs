@@ -10,6 +10,7 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use api::Skipped;
 use bytes::Bytes;
 use clap::Args;
 use client::{Changed, Error, KeyRange, PutOptions};
@@ -26,7 +27,8 @@ use self::from_directory::{DirectoryScan, FileOutcome, ImportTarget, PutError, S
 use crate::arguments::keys;
 use crate::endpoint::{EndpointArgs, RemoteClient};
 use crate::operations::delete::delete_keys;
-use crate::transfer::locks::{LOCK_REASON, find_locks};
+use crate::transfer::locks::{explain_kept, fail_if_possible_locks, locked_keys};
+use crate::transfer::report::describe_skip;
 use crate::transfer::skipped::{
     SkipReason, SkippedPath, SkippedPathView, display_path, fail_if_skipped, render_skipped_table,
     unchanged_note,
@@ -46,7 +48,7 @@ const CONSECUTIVE_FAILURES_MAX: usize = 20;
 ///
 /// Values that already exist are not written again, so an import is safe to repeat. By default, importing an
 /// export keeps newer values and does not undo deletes; see --restore and --bring-back. Locks are left alone. Exits with 3 if files
-/// were skipped, or if --restore reads a file that lacks some of etcd's keys.
+/// or possible locks were skipped, or if --restore reads a file that lacks some of etcd's keys.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// The export file, or - for stdin
@@ -94,10 +96,12 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
         )
         .await;
     }
-    let from_export::FromExportArgs { dry_run, delete_added, yes, .. } = arguments.file_options;
+    let from_export::FromExportArgs { dry_run, delete_added, yes, locks: lock_options, .. } =
+        arguments.file_options;
     let (directory, jobs) = (arguments.dir.unwrap_or_default(), usize::from(arguments.jobs));
     let mut remote = arguments.endpoints.connect()?;
-    remote.client = remote.client.for_import();
+    remote.client =
+        remote.client.for_import().overwrite_possible_locks(lock_options.overwrite_possible_locks);
     let scan = from_directory::scan_directory(&directory, &prefix, &arguments.exclude)?;
     from_export::wait_until_reachable(&remote.client).await?;
     let mut added_keys = Vec::new();
@@ -106,7 +110,7 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
             prune::find_keys_without_file(&remote.client, &directory, &prefix, &arguments.exclude, &scan)
                 .await?;
     }
-    let mut locks = find_locks(&remote.client, &added_keys).await;
+    let mut locks = locked_keys(&remote.client, &added_keys).await;
     added_keys.retain(|key| !locks.contains(key));
     warn_about_likely_mistakes(&directory, &prefix, &scan);
     let mut summary = if dry_run {
@@ -126,7 +130,7 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
             locks.extend(delete_keys(&remote.client, &added_keys).await?);
             added_keys.retain(|key| !locks.contains(key));
         }
-        (summary.deleted_keys, summary.kept_locks) = (added_keys, locks);
+        (summary.deleted_keys, summary.kept_locks) = (added_keys, explain_kept(&remote.client, &locks).await);
     } else if !added_keys.is_empty() {
         output::print_stderr(
             "warning: --delete-added deletes nothing until every file is imported or matches --exclude",
@@ -138,7 +142,12 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
         output::print(summary.render(Screen::stdout()))?;
     }
     match summary.failures.len() {
-        0 => fail_if_skipped(&summary.skipped, "file was", "files were"),
+        0 => {
+            fail_if_skipped(&summary.skipped, "file was", "files were")?;
+            let possible_locks =
+                summary.kept_locks.iter().filter(|kept| kept.reason == Skipped::POSSIBLE_LOCK);
+            fail_if_possible_locks(possible_locks.count() as u64)
+        }
         count => {
             Err(CliError::Failed(format!("{count} of the files were not written; run the same import again")))
         }
@@ -210,7 +219,7 @@ struct DirectoryImportSummary {
     written_keys: Vec<Key>,
     deleted_keys: Vec<Key>,
     /// The keys without a file that `--delete-added` has left alone.
-    kept_locks: Vec<Key>,
+    kept_locks: Vec<Skipped>,
 }
 
 /// The output of `import --dir --json`. The serialized field names are a stable interface.
@@ -289,7 +298,7 @@ impl DirectoryImportSummary {
             aborted: self.not_attempted > 0,
             not_attempted: self.not_attempted,
             deleted_added: self.deleted_keys.len(),
-            locked_keys: self.kept_locks.iter().map(Key::to_percent).collect(),
+            locked_keys: self.kept_locks.iter().map(|kept| kept.key.clone()).collect(),
             changes: self.is_dry_run.then(|| self.changes().collect()),
         }
     }
@@ -314,9 +323,7 @@ impl DirectoryImportSummary {
             let keys = pluralize(self.deleted_keys.len() as u64, "key", "keys");
             text.push_str(&format!("{tense}deleted: {keys} without a file\n"));
         }
-        text.extend(
-            self.kept_locks.iter().map(|key| format!("skipped: {}: {LOCK_REASON}\n", key.to_percent())),
-        );
+        text.extend(self.kept_locks.iter().map(|kept| describe_skip(kept) + "\n"));
         if !self.skipped.is_empty() {
             text.push_str(&format!(
                 "skipped {}:\n{}",
@@ -375,7 +382,7 @@ struct DryRunTarget<'a>(&'a RemoteClient);
 
 impl ImportTarget for DryRunTarget<'_> {
     async fn put(&self, file: &SourceFile, _: Bytes, _: &str) -> Result<(), PutError> {
-        let locks = find_locks(&self.0.client, std::slice::from_ref(&file.key)).await;
+        let locks = locked_keys(&self.0.client, std::slice::from_ref(&file.key)).await;
         if locks.is_empty() { Ok(()) } else { Err(PutError::Lock) }
     }
 

@@ -23,7 +23,7 @@ use command::error::CliError;
 use command::explain::ValueError;
 use command::output::{self, Screen, TableCell, format_bytes};
 use jiff::Timestamp;
-use model::{ClusterId, Component, Contents, Dot, Key, Kind, Sibling, has_lock_format};
+use model::{ClusterId, Component, Contents, Dot, Hlc, Key, Kind, Sibling};
 use serde::Serialize;
 use service::{render, rfc3339};
 use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
@@ -31,7 +31,7 @@ use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 use self::recovery::Recovery;
 use crate::arguments::keys::{self, NonOptionParser};
 use crate::endpoint::{EndpointArgs, RemoteClient};
-use crate::transfer::locks::{LOCK_REASON, find_locks};
+use crate::transfer::locks::{LockArgs, OVERWRITE_ADVICE, POSSIBLE_LOCK_REASON, find_locks};
 
 /// The name of the quarantine file in a data directory.
 const FILE_NAME: &str = "quarantine";
@@ -392,6 +392,9 @@ struct ImportArgs {
     #[arg(long)]
     bring_back: bool,
 
+    #[command(flatten)]
+    locks: LockArgs,
+
     /// Show what would be written, without writing anything
     #[arg(long)]
     dry_run: bool,
@@ -511,7 +514,8 @@ impl ImportReport {
 async fn import(arguments: ImportArgs) -> Result<(), CliError> {
     // Read the whole file before sending any request, so that a damaged file imports nothing.
     let QuarantineContents { cluster, entries } = read_quarantine(&arguments.source)?;
-    let remote = arguments.endpoints.connect()?;
+    let mut remote = arguments.endpoints.connect()?;
+    remote.client = remote.client.overwrite_possible_locks(arguments.locks.overwrite_possible_locks);
     let is_same_cluster = check_cluster(&remote, cluster, arguments.force).await?;
     let (whole, partial): (Vec<_>, Vec<_>) =
         entries.into_iter().partition(|saved| is_same_cluster && saved.bounds.is_some());
@@ -525,10 +529,14 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
     for item in &items {
         rows.push(plan_import(&remote, item).await?);
     }
-    let locks = find_locks(&remote.client, &Vec::from_iter(items.iter().map(|item| item.key.clone()))).await;
+    let keys = Vec::from_iter(items.iter().map(|item| item.key.clone()));
+    let held_locks = find_locks(&remote.client, &keys).await.unwrap_or_default();
+    let saved_locks = partial.iter().filter_map(|saved| saved.entry.lock_at(Hlc::ZERO));
+    let own_lock_dots: BTreeSet<Dot> =
+        saved_locks.filter(|lock| lock.is_own()).map(|lock| lock.value.dot()).collect();
     for (item, row) in items.iter().zip(&mut rows) {
         if row.outcome == ImportOutcome::Added
-            && (locks.contains(&item.key) || item.sibling().is_some_and(is_own_lock))
+            && (held_locks.contains_key(&item.key) || own_lock_dots.contains(&item.dot()))
         {
             row.outcome = ImportOutcome::Locked;
         }
@@ -562,11 +570,13 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
             "{added} values {verb}, {already_present} already present, {expired} expired{others}\n"
         ))?;
     }
-    report.fail_if_any_refused()
-}
-
-fn is_own_lock(value: &Sibling) -> bool {
-    value.expiry().time().is_some() && has_lock_format(value.value(), value.content_type())
+    report.fail_if_any_refused()?;
+    if report.locked > 0 && !arguments.locks.overwrite_possible_locks {
+        return Err(CliError::Partial(format!(
+            "the import skips values that may be locks. {OVERWRITE_ADVICE}"
+        )));
+    }
+    Ok(())
 }
 
 /// Decides the outcome for one write from the current siblings of its key.
@@ -695,7 +705,7 @@ fn render_table(screen: Screen, rows: &[ImportRow]) -> String {
                 "already present, or handled by an earlier import".to_owned()
             }
             (ImportOutcome::Expired, _) => "expired".to_owned(),
-            (ImportOutcome::Locked, _) => format!("skipped: {LOCK_REASON}"),
+            (ImportOutcome::Locked, _) => format!("skipped: {POSSIBLE_LOCK_REASON}"),
             (ImportOutcome::Refused, _) => "refused".to_owned(),
             (ImportOutcome::Superseded, _) => {
                 "skipped: replaced since, or gone (--bring-back restores what is gone)".to_owned()

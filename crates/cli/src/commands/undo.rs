@@ -11,6 +11,7 @@ use command::output::{self, pluralize, sanitize};
 
 use crate::arguments::keys;
 use crate::endpoint::EndpointArgs;
+use crate::transfer::locks::{LockArgs, OVERWRITE_ADVICE};
 
 const LOOKUP_PAGES_MAX: usize = 3;
 /// An ID ends with more digits than a date or an offset does.
@@ -56,6 +57,9 @@ pub(crate) struct UndoArgs {
     #[arg(long)]
     force: bool,
 
+    #[command(flatten)]
+    locks: LockArgs,
+
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
@@ -87,7 +91,17 @@ pub(crate) async fn run(arguments: UndoArgs) -> Result<(), CliError> {
     let client = arguments.endpoints.connect()?.client;
     let execute = async |dry_run| match &arguments.id {
         Some(id) => {
-            undo(&client, UndoRequest { id: id.clone(), dry_run, force: arguments.force, start: None }).await
+            undo(
+                &client,
+                UndoRequest {
+                    id: id.clone(),
+                    dry_run,
+                    force: arguments.force,
+                    overwrite_possible_locks: arguments.locks.overwrite_possible_locks,
+                    start: None,
+                },
+            )
+            .await
         }
         None => restore(&client, &arguments, dry_run).await,
     };
@@ -133,7 +147,15 @@ async fn restore(client: &Client, arguments: &UndoArgs, dry_run: bool) -> Result
         ));
     }
     let (is_key, to) = (arguments.key.is_some(), arguments.to.clone().unwrap_or_default());
-    let request = RestoreRequest { prefix, is_key, to, dry_run, force: arguments.force, start: None };
+    let request = RestoreRequest {
+        prefix,
+        is_key,
+        to,
+        dry_run,
+        force: arguments.force,
+        overwrite_possible_locks: arguments.locks.overwrite_possible_locks,
+        start: None,
+    };
     Ok(Report { keys: client.restore_keys(&request).await.map_err(explain(dry_run))?, undone: None })
 }
 
@@ -231,10 +253,11 @@ impl Report {
             )
         });
         let locks = (self.keys.locked > 0).then(|| {
-            format!(
-                "the undo skips {}, which only a holder may write.",
-                pluralize(self.keys.locked, "lock", "locks")
-            )
+            let locks = pluralize(self.keys.locked, "lock", "locks");
+            match arguments.locks.overwrite_possible_locks {
+                true => format!("the undo skips {locks}, which only a holder may write."),
+                false => format!("the undo skips {locks}, which only a holder may write. {OVERWRITE_ADVICE}"),
+            }
         });
         let problems: Vec<String> = skipped.into_iter().chain(locks).chain(self.keys.problems).collect();
         if problems.is_empty() { Ok(()) } else { Err(CliError::Partial(sanitize(&problems.join(" ")))) }

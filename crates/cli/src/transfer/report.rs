@@ -5,7 +5,7 @@ use client::{Changed, Imported, Refused};
 use command::output::{self, Colour, Screen, TableCell, pluralize, sanitize};
 use serde::Serialize;
 
-use super::locks::LOCK_REASON;
+use super::locks::{LOCK_REASON, POSSIBLE_LOCK_REASON};
 use super::source::DumpReport;
 
 /// The report holds this many refused keys, and as many skipped ones. Further or longer keys go to stderr at once.
@@ -26,6 +26,9 @@ pub(crate) struct ImportReport {
     pub(crate) outcomes: Imported,
     /// The number of refused entries. Only the first `LISTED_KEYS_MAX` are listed.
     pub(crate) refused_entries: u64,
+    /// The number of skipped keys that may hold data.
+    #[serde(skip)]
+    pub(crate) possible_locks: u64,
     /// The number of keys that the restore deleted because they were added after the export.
     #[serde(rename = "deleted_added")]
     pub(crate) added_keys_deleted: u64,
@@ -100,9 +103,11 @@ impl ImportReport {
     }
 
     pub(crate) fn record_skip(&mut self, skipped: Skipped) {
-        if !self.is_migration && skipped.reason != Skipped::LOCKED {
+        if !self.is_migration && !matches!(skipped.reason.as_str(), Skipped::LOCKED | Skipped::POSSIBLE_LOCK)
+        {
             return;
         }
+        self.possible_locks += u64::from(skipped.reason == Skipped::POSSIBLE_LOCK);
         if self.outcomes.skipped.len() < LISTED_KEYS_MAX {
             self.outcomes.skipped.push(skipped);
         } else {
@@ -210,9 +215,10 @@ fn describe_refusal(Refused { key, reason }: &Refused) -> String {
     sanitize(&format!("refused: {key}: {reason}"))
 }
 
-fn describe_skip(Skipped { key, reason, .. }: &Skipped) -> String {
+pub(crate) fn describe_skip(Skipped { key, reason, .. }: &Skipped) -> String {
     let reason = match reason.as_str() {
         Skipped::LOCKED => LOCK_REASON,
+        Skipped::POSSIBLE_LOCK => POSSIBLE_LOCK_REASON,
         Skipped::NEWER => "the key has another value",
         Skipped::DELETED => "the key was deleted",
         other => other,

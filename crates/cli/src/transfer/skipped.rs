@@ -76,7 +76,7 @@ impl SkipReason {
                 "its path conflicts with a directory, a link or another key's file".to_owned()
             }
             Self::NameCollision => "another key maps to the same file".to_owned(),
-            Self::Lock => "its key is a lock, which only its holder may write".to_owned(),
+            Self::Lock => "its key may be a lock, which only its holder may write".to_owned(),
         }
     }
 }

@@ -27,7 +27,8 @@ pub fn ballot_after(time: Hlc) -> Hlc {
 }
 
 /// Returns the ballot up to which a key's proposals are *settled*: each is either part of `entry`, or can never be chosen.
-/// The mark disappears only below a floor or with the whole entry, and both happen only at a watermark.
+/// A ballot's mark disappears only below a floor or with the whole entry, and both happen only at a watermark. A sole
+/// member's mark settles nothing, so it may expire with its entry.
 pub fn settled_up_to(entry: &Entry, watermark: Hlc) -> Hlc {
     entry.context().mark().max(entry.context().floor()).max(watermark)
 }

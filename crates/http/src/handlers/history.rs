@@ -53,11 +53,13 @@ pub(crate) async fn undo<S: Service>(
     AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
-    let mut fields = JsonFields::parse(&body, &["id", "dry_run", "force", "start"])?;
+    let mut fields =
+        JsonFields::parse(&body, &["id", "dry_run", "force", "overwrite_possible_locks", "start"])?;
     let request = UndoRequest {
         id: fields.take_string("id", "n1-65f1c2a9b3e107f3")?,
         dry_run: fields.take_bool("dry_run")?,
         force: fields.take_bool("force")?,
+        overwrite_possible_locks: fields.take_bool("overwrite_possible_locks")?,
         start: fields.take_optional_string("start")?,
     };
     json_response(&app.service.admin(&access)?.undo(request).await?)
@@ -69,7 +71,10 @@ pub(crate) async fn restore<S: Service>(
     AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
-    let mut fields = JsonFields::parse(&body, &["key", "prefix", "to", "dry_run", "force", "start"])?;
+    let mut fields = JsonFields::parse(
+        &body,
+        &["key", "prefix", "to", "dry_run", "force", "overwrite_possible_locks", "start"],
+    )?;
     let (name, text) = match (fields.take_optional_string("key")?, fields.take_optional_string("prefix")?) {
         (Some(key), None) => ("key", key),
         (None, Some(prefix)) => ("prefix", prefix),
@@ -82,6 +87,7 @@ pub(crate) async fn restore<S: Service>(
         to: fields.take_string("to", "2026-12-31T09:00:00Z")?,
         dry_run: fields.take_bool("dry_run")?,
         force: fields.take_bool("force")?,
+        overwrite_possible_locks: fields.take_bool("overwrite_possible_locks")?,
         start: fields.take_optional_string("start")?,
     };
     json_response(&app.service.admin(&access)?.restore(request).await?)
@@ -182,6 +188,7 @@ pub(crate) mod spec {
             .required("id")
             .property("dry_run", boolean())
             .property("force", boolean())
+            .property("overwrite_possible_locks", boolean())
             .property("start", string().pattern(Some("^[0-9.-]+$")).max_length(Some(3_800)));
         OperationSpec::new("undo", "Undo a write or a range delete", description)
             .tag(tag::HISTORY)
@@ -205,6 +212,7 @@ pub(crate) mod spec {
                 .required("to")
                 .property("dry_run", boolean())
                 .property("force", boolean())
+                .property("overwrite_possible_locks", boolean())
                 .property("start", params::percent_encoded_key_schema())
         };
         let body =

@@ -9,6 +9,7 @@ use axum::response::Response;
 use model::{ExportEntry, ExportHeader, ExportItem, ExportReader, Hlc};
 use service::{Author, ImportRequest, RecoveryRequest, Service};
 
+use crate::headers::overwrites_possible_locks;
 use crate::problem::{Problem, ProblemKind};
 use crate::request::body::BodyLimits;
 use crate::request::extensions::{AdmittedRequest, BodyGuard};
@@ -59,6 +60,7 @@ pub(crate) async fn import<S: Service>(
     let (undelete, restore) = (query.take_bool("bring_back")?, query.take_bool("restore")?);
     let (dry_run, includes_tokens) = (query.take_bool("dry_run")?, query.take_bool("tokens")?);
     require_export_content_type(request.headers())?;
+    let overwrites_possible_locks = overwrites_possible_locks(request.headers());
     let limits = BodyLimits { bytes_max: IMPORT_BYTES_MAX, ..app.body_limits };
     let (bytes, _memory_reservation) = app.read_body(&mut body, &limits).await.map_err(reword_size_error)?;
     let (header, entries) = parse_export(&bytes)?;
@@ -70,6 +72,7 @@ pub(crate) async fn import<S: Service>(
         restore,
         dry_run,
         includes_tokens,
+        overwrites_possible_locks,
     };
     json_response(&app.service.admin(&access)?.import(request).await?)
 }
@@ -90,11 +93,19 @@ pub(crate) async fn recover<S: Service>(
             Problem::new(ProblemKind::BadParameter, detail)
         })?;
     require_export_content_type(request.headers())?;
+    let overwrites_possible_locks = overwrites_possible_locks(request.headers());
     let limits = BodyLimits { bytes_max: IMPORT_BYTES_MAX, ..app.body_limits };
     let (bytes, _memory_reservation) = app.read_body(&mut body, &limits).await.map_err(reword_size_error)?;
     let (header, entries) = parse_export(&bytes)?;
-    let request =
-        RecoveryRequest { author: Author::default(), header, entries, replicated_until, undelete, dry_run };
+    let request = RecoveryRequest {
+        author: Author::default(),
+        header,
+        entries,
+        replicated_until,
+        undelete,
+        overwrites_possible_locks,
+        dry_run,
+    };
     json_response(&app.service.admin(&access)?.recover(request).await?)
 }
 

@@ -399,16 +399,25 @@ pub(crate) fn watch_params() -> [Parameter; 8] {
     ]
 }
 
-pub(crate) fn import_params() -> [Parameter; 4] {
+fn possible_locks_header() -> Parameter {
+    header(
+        "Mangrove-Possible-Locks",
+        string(),
+        "With `overwrite`, only the locks of Mangrove's command and libraries are left alone.",
+    )
+}
+
+pub(crate) fn import_params() -> [Parameter; 5] {
     [
         query("bring_back", boolean(), "Also import values whose keys were deleted after the export."),
         query("restore", boolean(), "Reset each key to its exported state, even if it has newer values."),
         query("dry_run", boolean(), "Report the outcome without storing anything."),
         query("tokens", boolean(), "Also import the access tokens, which can make revoked ones valid again."),
+        possible_locks_header(),
     ]
 }
 
-pub(crate) fn recovery_params() -> [Parameter; 3] {
+pub(crate) fn recovery_params() -> [Parameter; 4] {
     [
         query(
             "replicated_until",
@@ -421,6 +430,7 @@ pub(crate) fn recovery_params() -> [Parameter; 3] {
             "Also recreate a value that is gone, if the entry has updated its TTL.",
         ),
         query("dry_run", boolean(), "Report the outcome without storing anything."),
+        possible_locks_header(),
     ]
 }
 

@@ -42,6 +42,7 @@ pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Res
         conditions,
         checks_locally: false,
         spares_lock: headers.contains_key(crate::headers::IMPORT),
+        overwrites_possible_locks: crate::headers::overwrites_possible_locks(headers),
         trace,
         ..WriteOptions::default()
     })

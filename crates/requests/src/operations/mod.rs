@@ -135,6 +135,9 @@ impl EntryEditor<'_> {
                     Action::Replace { .. } | Action::UpdateTtl(_) | Action::ExtendTtl { .. }
                 )
             {
+                if operation.condition == model::Condition::Absent {
+                    crate::locks::date_ttls(&mut edited);
+                }
                 self.mark_decision(&mut edited);
             }
             let edited = match operation.action.added_bytes() {

@@ -11,7 +11,6 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use api::Skipped;
 use clap::Args;
 use client::{Changed, Client, Error, ImportOptions, KeyRange, Listing, Show};
 use command::error::CliError;
@@ -25,7 +24,7 @@ use crate::arguments::keys;
 use crate::endpoint::EndpointArgs;
 use crate::operations::delete::{DELETE_BATCH_KEYS, delete_keys};
 use crate::transfer::job::ImportJob;
-use crate::transfer::locks::find_locks;
+use crate::transfer::locks::{LockArgs, explain_kept, fail_if_possible_locks, locked_keys};
 use crate::transfer::mode::{ImportMode, rerun_note};
 use crate::transfer::report::{DELETED_CHANGE_LABEL, ImportReport};
 use crate::transfer::source::DumpReport;
@@ -53,6 +52,9 @@ pub(crate) struct FromExportArgs {
     #[arg(long, conflicts_with_all = ["dir", "prefix", "start_offset"])]
     tokens: bool,
 
+    #[command(flatten)]
+    pub(super) locks: LockArgs,
+
     /// Skip the confirmation prompt
     #[arg(long)]
     pub(super) yes: bool,
@@ -79,7 +81,8 @@ pub(super) async fn run(
             "the export is read twice, first to preview the changes: specify a file, not a pipe".to_owned(),
         ));
     }
-    let remote = endpoints.connect_for_restore().await?;
+    let mut remote = endpoints.connect_for_restore().await?;
+    remote.client = remote.client.overwrite_possible_locks(arguments.locks.overwrite_possible_locks);
     if arguments.tokens {
         output::print_stderr(
             "warning: --tokens also brings back tokens that were revoked after the export: check `mangrove token list`",
@@ -117,7 +120,7 @@ pub(super) async fn run(
         0 if arguments.restore && report.dump.is_some_and(|dump| dump.is_partial) => Err(CliError::Partial(
             "the file lacks some of etcd's keys: run etcdctl without --limit".to_owned(),
         )),
-        0 => Ok(()),
+        0 => fail_if_possible_locks(report.possible_locks),
         count => Err(CliError::Failed(format!(
             "{} refused for the reasons above: fix the causes and run the import again; {}",
             pluralize(count, "entry was", "entries were"),
@@ -152,6 +155,7 @@ async fn import_missing(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Resu
         report.outcomes.brought += second_pass.outcomes.brought;
         (report.outcomes.locked, report.outcomes.skipped) =
             (second_pass.outcomes.locked, second_pass.outcomes.skipped);
+        report.possible_locks = second_pass.possible_locks;
         (report.refused_entries, report.outcomes.refused) =
             (second_pass.refused_entries, second_pass.outcomes.refused);
     }
@@ -218,14 +222,14 @@ async fn restore_pass(job: &ImportJob<'_>, dry_run: bool) -> Result<ImportReport
             // `error.1` is the stream's error, without the partial chunk.
             let keys = keys.map_err(|error| error.1)?;
             let locks =
-                if dry_run { find_locks(&client, &keys).await } else { delete_keys(&client, &keys).await? };
+                if dry_run { locked_keys(&client, &keys).await } else { delete_keys(&client, &keys).await? };
             report.added_keys_deleted += (keys.len() - locks.len()) as u64;
             if dry_run {
                 let change =
                     |key: &Key| Changed { key: key.to_percent(), change: DELETED_CHANGE_LABEL.to_owned() };
                 report.record_changes(keys.iter().filter(|key| !locks.contains(key)).map(change));
             }
-            locks.iter().for_each(|key| report.record_skip(Skipped::new(key, Skipped::LOCKED)));
+            explain_kept(&client, &locks).await.into_iter().for_each(|skipped| report.record_skip(skipped));
         }
     }
     Ok(report)

@@ -75,6 +75,7 @@ pub(crate) async fn run_batch<S: Service>(
         | service::BatchOperation::Delete(service::DeleteRequest { options, .. }) = operation
         {
             options.spares_lock = is_import;
+            options.overwrites_possible_locks = crate::headers::overwrites_possible_locks(&parts.headers);
         }
     }
     let parsed_bytes = bytes.len() + operations.len() * OPERATION_OVERHEAD_BYTES;

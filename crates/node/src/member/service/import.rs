@@ -6,7 +6,7 @@ use api::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused, Skipped};
 use model::{Entry, ExportEntry, Key, Kind, Sibling};
 use requests::coordinator::WriteLimitError;
 use requests::import::{ImportOptions, ImportStatus, ImportedEntry, import_entry};
-use requests::locks::LockVerdict;
+use requests::locks::{LockPolicy, LockVerdict};
 use requests::operations::{EntryEditor, OperationError};
 use service::{Author, ImportRequest, ServiceError};
 use storage::{Seq, StoreError};
@@ -14,6 +14,7 @@ use storage::{Seq, StoreError};
 use super::MemberService;
 use super::admission::MultiKeyWrite;
 use super::edit::{reserve_clock, with_coordinator};
+use super::recreate::Recreation;
 use crate::replica::export::CHUNK_BYTES;
 use crate::replica::tree::entry_hash;
 
@@ -36,6 +37,10 @@ pub(super) async fn import(
             restore: request.restore,
             dry_run: request.dry_run,
         },
+        policy: LockPolicy {
+            overwrites_possible_locks: request.overwrites_possible_locks,
+            is_from_other_cluster: !is_same_cluster,
+        },
         report: Imported::default(),
         last_seq: Seq(0),
         conditional: Vec::new(),
@@ -46,7 +51,6 @@ pub(super) async fn import(
         if let Err(error) = importer.import_chunk(chunk).await {
             return Err(importer.partial_import_error(error));
         }
-        importer.create_conditionally(service, &request.author).await;
         // An import can have thousands of entries, and must not starve other tasks.
         tokio::task::yield_now().await;
     }
@@ -54,6 +58,7 @@ pub(super) async fn import(
     if let Err(error) = importer.write.wait_durable().await {
         return Err(importer.partial_import_error(error));
     }
+    importer.create_conditionally(service, &request.author).await;
     Ok(importer.report)
 }
 
@@ -70,11 +75,12 @@ struct EntryOutcome {
 struct Importer {
     write: MultiKeyWrite,
     options: ImportOptions,
+    policy: LockPolicy,
     report: Imported,
     /// The sequence number of the import's latest store write.
     last_seq: Seq,
-    /// The values of the current chunk that need a condition, each with its status.
-    conditional: Vec<((Key, Sibling), Vec<ImportStatus>)>,
+    /// The entries that need a decision, each with the statuses of its siblings.
+    conditional: Vec<Recreation<Vec<ImportStatus>>>,
 }
 
 impl Importer {
@@ -118,7 +124,7 @@ impl Importer {
             let (mut retries, mut reservation) = (Vec::new(), None);
             for ((key, exported), outcome) in chunk.into_iter().zip(outcomes) {
                 match outcome {
-                    Some(Ok(outcome)) => self.record(key, outcome),
+                    Some(Ok(outcome)) => self.record(key, exported, outcome),
                     Some(Err(OperationError::NeedsReservation(required))) => {
                         reservation = Some(required);
                         retries.push((key, exported));
@@ -136,14 +142,19 @@ impl Importer {
         Ok(())
     }
 
-    fn record(&mut self, key: Key, EntryOutcome { statuses, is_changed, verdict }: EntryOutcome) {
+    fn record(
+        &mut self,
+        key: Key,
+        exported: Entry,
+        EntryOutcome { statuses, is_changed, verdict }: EntryOutcome,
+    ) {
         match verdict {
-            LockVerdict::Skip => self.skip_lock(&key, &statuses),
+            LockVerdict::Skip { is_own } => self.skip_lock(&key, &statuses, is_own),
             LockVerdict::Unchanged => self.report.there += statuses.len() as u64,
-            LockVerdict::CreateIfAbsent(value) if !self.options.dry_run => {
-                self.conditional.push(((key, value), statuses));
+            LockVerdict::CreateIfAbsent if !self.options.dry_run => {
+                self.conditional.push(Recreation { key, earlier: Arc::new(exported), label: statuses });
             }
-            LockVerdict::CreateIfAbsent(_) | LockVerdict::Write => {
+            LockVerdict::CreateIfAbsent | LockVerdict::Write => {
                 statuses.iter().for_each(|status| self.count_sibling(*status));
                 self.record_dry_run_change(&key, &statuses);
                 self.record_foreign_skip(&key, &statuses);
@@ -156,21 +167,22 @@ impl Importer {
 
     async fn create_conditionally(&mut self, service: &MemberService, author: &Author) {
         let conditional = std::mem::take(&mut self.conditional);
-        let values = conditional.iter().map(|(value, _)| value.clone()).collect();
-        let results = service.create_if_absent(values, author).await;
-        for (((key, _), statuses), result) in conditional.into_iter().zip(results) {
+        for (Recreation { key, label: statuses, .. }, result) in
+            service.create_if_absent(conditional, self.options, author).await
+        {
             match result {
                 Ok(true) => statuses.into_iter().for_each(|status| self.count_sibling(status)),
-                Ok(false) => self.skip_lock(&key, &statuses),
-                Err(error) => self
-                    .reject(&key, format!("the value may be a lock, so it needs a condition, but {error}")),
+                Ok(false) => self.skip_lock(&key, &statuses, /* is_own */ false),
+                Err(reason) => self.reject(&key, reason),
             }
         }
     }
 
-    fn skip_lock(&mut self, key: &Key, statuses: &[ImportStatus]) {
+    fn skip_lock(&mut self, key: &Key, statuses: &[ImportStatus], is_own: bool) {
         self.report.locked += statuses.len() as u64;
-        self.report.skipped.push(Skipped::new(key, Skipped::LOCKED));
+        self.report
+            .skipped
+            .push(Skipped::new(key, if is_own { Skipped::LOCKED } else { Skipped::POSSIBLE_LOCK }));
     }
 
     /// Names a key that a migration leaves out. In the export's own cluster, such keys are expected.
@@ -204,7 +216,7 @@ impl Importer {
                 self.check_dry_run(exported, &imported.statuses, editor.limits.value_bytes_max)?;
                 let verdict = match imported.statuses.iter().any(|status| self.options.should_import(*status))
                 {
-                    true => editor.judge_locks(key, &stored_entry, exported),
+                    true => editor.judge_locks(key, &stored_entry, exported, self.policy),
                     false => LockVerdict::Write,
                 };
                 Ok((imported, verdict))

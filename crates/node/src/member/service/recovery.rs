@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use api::{Recovered, RecoveredKey, RecoveryOutcome};
 use model::{Entry, ExportEntry, Key, Sibling, WriterId};
-use requests::locks::LockVerdict;
+use requests::import::ImportOptions;
+use requests::locks::{LockPolicy, LockVerdict};
 use requests::operations::{EntryEditor, OperationError};
 use requests::recovery::{RecoveryOptions, recover_entry};
 use service::{RecoveryRequest, ServiceError};
@@ -12,6 +13,7 @@ use storage::{UpdateError, UpdateOutcome};
 
 use super::admission::MultiKeyWrite;
 use super::edit::{reserve_clock, with_coordinator};
+use super::recreate::Recreation;
 use super::{MemberService, ServingMember};
 
 /// Recovers each key atomically. Returns once the writes meet the node's durability setting.
@@ -33,16 +35,24 @@ pub(super) async fn recover(
         member_writers: &member_writers,
         undelete: request.undelete,
     };
-    let (mut keys, mut conditional_indexes, mut conditional_values) = (Vec::new(), Vec::new(), Vec::new());
+    let policy =
+        LockPolicy { overwrites_possible_locks: request.overwrites_possible_locks, ..LockPolicy::default() };
+    let (mut keys, mut conditional) = (Vec::new(), Vec::new());
     for ExportEntry { key, entry, .. } in &request.entries {
         let mut report = RecoveredKey { key: key.to_percent(), ..RecoveredKey::default() };
-        match recover_key(&write.serving, (key, entry), options, request.dry_run, &mut report).await? {
+        match recover_key(&write.serving, (key, entry), options, policy, request.dry_run, &mut report).await?
+        {
             Ok((updated, _)) if updated.changed => write.record(key.clone(), updated),
-            Ok((_, LockVerdict::Skip)) => report_lock(&mut report),
+            Ok((_, LockVerdict::Skip { .. })) => report_lock(&mut report),
             Ok((_, LockVerdict::Unchanged)) => report_no_change(&mut report, RecoveryOutcome::There),
-            Ok((_, LockVerdict::CreateIfAbsent(value))) if !request.dry_run => {
-                conditional_indexes.push(keys.len());
-                conditional_values.push((key.clone(), value));
+            Ok((_, LockVerdict::CreateIfAbsent)) if !request.dry_run => {
+                let (mut earlier, mut outcomes) = (entry.clone(), report.values.iter());
+                earlier.remove_siblings(|_| outcomes.next() != Some(&RecoveryOutcome::Brought));
+                conditional.push(Recreation {
+                    key: key.clone(),
+                    earlier: Arc::new(earlier),
+                    label: keys.len(),
+                });
             }
             Ok(_) => {}
             Err(reason) => report.refused = Some(reason),
@@ -52,11 +62,12 @@ pub(super) async fn recover(
         tokio::task::yield_now().await;
     }
     write.wait_durable().await?;
-    let results = service.create_if_absent(conditional_values, &request.author).await;
-    for (index, result) in conditional_indexes.into_iter().zip(results) {
-        match (keys.get_mut(index), result) {
+    for (recreation, result) in
+        service.create_if_absent(conditional, ImportOptions::RESTORE, &request.author).await
+    {
+        match (keys.get_mut(recreation.label), result) {
             (Some(report), Ok(false)) => report_lock(report),
-            (Some(report), Err(error)) => report.refused = Some(error.to_string()),
+            (Some(report), Err(reason)) => report.refused = Some(reason),
             _ => {}
         }
     }
@@ -83,6 +94,7 @@ async fn recover_key(
     serving_member: &ServingMember,
     (key, saved): (&Key, &Entry),
     options: RecoveryOptions<'_>,
+    policy: LockPolicy,
     is_dry_run: bool,
     report: &mut RecoveredKey,
 ) -> Result<Result<(UpdateOutcome, LockVerdict), String>, ServiceError> {
@@ -101,10 +113,10 @@ async fn recover_key(
                 report.siblings = editor.visibility().count(&stored) as u64;
                 let recovered = recover_entry(&stored, saved, options, editor)?;
                 if recovered.entry.is_some() {
-                    verdict = editor.judge_locks(key, &stored, saved);
+                    verdict = editor.judge_locks(key, &stored, saved, policy);
                 }
                 // A recovery also applies deletes, which bring nothing back.
-                if matches!(verdict, LockVerdict::CreateIfAbsent(_))
+                if verdict == LockVerdict::CreateIfAbsent
                     && !recovered.outcomes.contains(&RecoveryOutcome::Brought)
                 {
                     verdict = LockVerdict::Unchanged;

@@ -1,58 +1,104 @@
 //! Brings back values that may be locks, for imports, undos and recoveries. See [`requests::locks`].
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::{FutureExt, StreamExt, stream};
-use model::{Key, Preconditions, Sibling, Tags};
-use service::{Author, PutRequest, ServiceError, WriteOptions};
+use model::{Entry, HowMany, Key};
+use requests::WriteRejection;
+use requests::decided::DecidedEdit;
+use requests::import::ImportOptions;
+use requests::operations::EntryEditor;
+use service::{Author, ServiceError, WriteOptions};
 
 use super::MemberService;
+use super::decision::Decided;
+use super::edit::{edit_key, rejection_error};
 
 /// Concurrent writes share their rounds and their syncs.
 const CONCURRENT_WRITES_MAX: usize = 256;
+/// All attempts together must fit into the 30 seconds for which a client waits.
+const ATTEMPTS_MAX: usize = 3;
+
+/// An earlier entry that may return only if its key is absent.
+pub(super) struct Recreation<T> {
+    pub key: Key,
+    pub earlier: Arc<Entry>,
+    /// What the caller needs to report the result.
+    pub label: T,
+}
+
+fn lacks_majority<T>(result: &Result<T, ServiceError>) -> bool {
+    matches!(result, Err(ServiceError::Undecided | ServiceError::OutcomeUnknown))
+}
 
 impl MemberService {
-    /// Writes each value with the rest of its TTL, if a majority decides that its key is absent. Returns for each whether it was.
-    pub(super) async fn create_if_absent(
+    /// Imports each entry if a majority decides that its key is absent. Returns for each whether its key now has the value, or
+    /// why that has failed.
+    pub(super) async fn create_if_absent<T: Send + Sync>(
         &self,
-        values: Vec<(Key, Sibling)>,
+        recreations: Vec<Recreation<T>>,
+        import: ImportOptions,
         author: &Author,
-    ) -> Vec<Result<bool, ServiceError>> {
-        let count = values.len();
-        let writes = values.into_iter().map(|(key, value)| self.create_one(key, value, author));
-        let mut writes = stream::iter(writes).buffered(CONCURRENT_WRITES_MAX).boxed();
-        let mut results = Vec::with_capacity(count);
-        while let Some(result) = writes.next().await {
-            // Without a majority, the timeouts of the remaining writes would add up.
-            if matches!(result, Err(ServiceError::Undecided | ServiceError::OutcomeUnknown)) {
-                results.resize(count, result);
-                break;
+    ) -> Vec<(Recreation<T>, Result<bool, String>)> {
+        let options = &WriteOptions { author: author.clone(), w: HowMany::Quorum, ..WriteOptions::default() };
+        // Without a majority, the timeouts of the remaining writes would add up.
+        let has_given_up = &AtomicBool::new(false);
+        let create = |recreation: Recreation<T>| async move {
+            let mut result = Err(ServiceError::Undecided);
+            let mut may_be_stored = false;
+            for _ in 0..ATTEMPTS_MAX {
+                if !lacks_majority(&result) || has_given_up.load(Ordering::Relaxed) {
+                    break;
+                }
+                result = self.create_one(&recreation.key, &recreation.earlier, import, options).boxed().await;
+                may_be_stored |= result == Err(ServiceError::OutcomeUnknown);
             }
-            results.push(result);
-        }
-        results
+            has_given_up.fetch_or(lacks_majority(&result), Ordering::Relaxed);
+            let result = match result {
+                Err(_) if may_be_stored => Err(ServiceError::OutcomeUnknown),
+                result => result,
+            };
+            let explain =
+                |error| format!("a possible lock needs a decision unless it is overwritten, but {error}");
+            (recreation, result.map_err(explain))
+        };
+        stream::iter(recreations).map(create).buffer_unordered(CONCURRENT_WRITES_MAX).collect().boxed().await
     }
 
-    async fn create_one(&self, key: Key, value: Sibling, author: &Author) -> Result<bool, ServiceError> {
-        let now_ms = self.member_for_read()?.replica.visibility().now_ms;
-        let request = PutRequest {
-            key,
-            value: value.value().clone(),
-            content_type: value.content_type().map(str::to_owned),
-            context: None,
-            add_as_sibling: false,
-            ttl: Some(value.expiry().remaining(now_ms).unwrap_or_default().max(Duration::from_millis(1))),
-            options: WriteOptions {
-                author: author.clone(),
-                w: model::HowMany::Quorum,
-                conditions: Preconditions { if_match: None, if_none_match: Some(Tags::Any) },
-                ..WriteOptions::default()
-            },
-        };
-        match self.put(request).boxed().await {
-            Ok(_) => Ok(true),
-            Err(ServiceError::ConditionFailed { .. }) => Ok(false),
-            Err(error) => Err(error),
+    async fn create_one(
+        &self,
+        key: &Key,
+        earlier: &Arc<Entry>,
+        import: ImportOptions,
+        options: &WriteOptions,
+    ) -> Result<bool, ServiceError> {
+        if self.needs_votes(options) {
+            let edit = DecidedEdit::ImportIfAbsent(Arc::clone(earlier), import);
+            let pending = self.start_decision(key, options, |_| Ok(edit)).await?;
+            if let Some(Decided { serving, result, .. }) = self.finish_decision(pending).await? {
+                return match result.effect {
+                    // An earlier attempt may have written the value.
+                    Ok(_) | Err(WriteRejection::ConditionFailed(_)) => {
+                        let values = serving.member.replica.visibility().values(&result.after);
+                        let mut siblings = values.iter().filter_map(|value| result.after.sibling(value.dot));
+                        Ok(siblings
+                            .any(|new| earlier.siblings().iter().any(|old| old.has_same_contents(new))))
+                    }
+                    Err(rejection) => Err(rejection_error(&serving.member, key, rejection)),
+                };
+            }
         }
+        let write = self.read_and_admit(options, [key]).await?;
+        let edit =
+            |stored, editor: &EntryEditor<'_>| Ok((editor.import_if_absent(stored, earlier, import)?, ()));
+        let updated = match edit_key(&write.serving, key, edit).await {
+            Ok(((), updated)) => updated,
+            Err(ServiceError::ConditionFailed { .. }) => return Ok(false),
+            Err(error) => return Err(error),
+        };
+        write.announce(key, &updated);
+        write.acknowledge(key, &updated).await?;
+        Ok(updated.changed)
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use gossip::core::{Event, TimeSource};
 use history::removals::Target;
 use model::{ClientContext, Entry, Hlc, Key, Preconditions};
+use requests::locks::LockPolicy;
 use requests::operations::EntryEditor;
 use requests::{PlainWriteEffect, WriteOp, WriteRejection};
 use service::{PutRequest, ReadOptions, ServiceError, Shortfall, WriteOptions};
@@ -92,6 +93,7 @@ pub(super) struct PlainWrite {
     /// Whether the result may be a lock.
     is_decision: bool,
     spares_lock: bool,
+    lock_policy: LockPolicy,
 }
 
 impl PlainWrite {
@@ -111,11 +113,15 @@ impl PlainWrite {
             conditions: options.conditions.clone(),
             is_decision: !options.conditions.is_empty() && !options.checks_locally,
             spares_lock: options.conditions.is_empty() && options.spares_lock,
+            lock_policy: LockPolicy {
+                overwrites_possible_locks: options.overwrites_possible_locks,
+                ..LockPolicy::default()
+            },
         })
     }
 
     pub fn apply(&self, stored: Entry, editor: &EntryEditor<'_>) -> Edit<PlainWriteEffect> {
-        if self.spares_lock && editor.holds_lock(&stored) {
+        if self.spares_lock && editor.holds_lock(&stored, self.lock_policy) {
             return Err(WriteRejection::ConditionFailed(stored));
         }
         let editor =

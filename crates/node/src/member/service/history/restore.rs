@@ -101,7 +101,7 @@ pub(super) async fn restore(
     request: RestoreRequest,
     author: Author,
 ) -> Result<Restored, ServiceError> {
-    let RestoreRequest { prefix, is_key, to, dry_run, force, start } = request;
+    let RestoreRequest { prefix, is_key, to, dry_run, force, overwrite_possible_locks, start } = request;
     let (member, started_at) = (service.member_for_read()?, Instant::now());
     let unknown = |detail: &str| failure(HistoryFailure::UnknownId, detail.to_owned());
     let since_us = parse_target(&to, member.replica.cluster).ok_or_else(|| {
@@ -122,8 +122,10 @@ pub(super) async fn restore(
         let ((by, from), prefix) = (audit_fields(&author), prefix_to_percent(&selection.prefix));
         tracing::info!(target: "audit", by, from, prefix, to, force, "an undo began");
     }
-    let (options, mut total) =
-        (step::write_options(&member, author, force), Restored { problems, ..Restored::default() });
+    let (options, mut total) = (
+        step::write_options(&member, author, force, overwrite_possible_locks),
+        Restored { problems, ..Restored::default() },
+    );
     while !earliest.is_empty() {
         let (mut keys, mut bytes) = (Vec::new(), 0);
         while bytes < FIRST_STEP_BYTES
@@ -189,7 +191,7 @@ async fn restore_step(
     options: &WriteOptions,
     is_dry_run: bool,
 ) -> Result<Restored, ServiceError> {
-    let predictions = step::predict(service, member, &keys, options.w).await?;
+    let predictions = step::predict(service, member, &keys, options).await?;
     let mut total = Restored::default();
     step::execute(service, &keys, predictions, options, is_dry_run, |reversal, outcome| {
         let (key, mut result) = (reversal.key.to_percent(), Restored::default());

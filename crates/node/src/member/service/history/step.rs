@@ -1,6 +1,7 @@
 //! The reads and writes that an undo and a restore share. A *step* reads, edits and replicates some keys.
 
 use std::num::NonZeroU16;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -10,7 +11,8 @@ use history::record::Cause;
 use model::{Entry, Hlc, HowMany, Key};
 use requests::WriteRejection;
 use requests::coordinator::Visibility;
-use requests::locks::{LockVerdict, judge};
+use requests::import::ImportOptions;
+use requests::locks::{LockPolicy, LockVerdict, judge};
 use requests::operations::OperationError;
 use requests::undo::{Effect, Plan};
 use service::{Author, ServiceError, WriteOptions};
@@ -19,6 +21,7 @@ use super::MemberService;
 use crate::member::service::admission::MultiKeyWrite;
 use crate::member::service::edit::edit_key;
 use crate::member::service::quorum::{Quorum, ReadResult};
+use crate::member::service::recreate::Recreation;
 use crate::member::state::ActiveMember;
 
 /// A member starts no further step after this time.
@@ -41,12 +44,23 @@ pub(super) fn down_members(member: &ActiveMember) -> Vec<String> {
 }
 
 /// Requires all members, or all live ones if the request is forced.
-pub(super) fn write_options(member: &ActiveMember, author: Author, is_forced: bool) -> WriteOptions {
+pub(super) fn write_options(
+    member: &ActiveMember,
+    author: Author,
+    is_forced: bool,
+    overwrites_possible_locks: bool,
+) -> WriteOptions {
     let member_count = member.status.borrow().members.len();
     let live_count =
         u16::try_from(member_count.saturating_sub(down_members(member).len())).ok().and_then(NonZeroU16::new);
     let w = live_count.filter(|_| is_forced).map_or(HowMany::All, HowMany::Members);
-    WriteOptions { w, author, timeout: Some(QUORUM_TIMEOUT), ..WriteOptions::default() }
+    WriteOptions {
+        w,
+        author,
+        overwrites_possible_locks,
+        timeout: Some(QUORUM_TIMEOUT),
+        ..WriteOptions::default()
+    }
 }
 
 /// A key that is to return to an earlier state.
@@ -66,17 +80,20 @@ fn spare_locks(
     reversal: &impl Reversal,
     plan: &Plan,
     stored: &Entry,
+    options: &WriteOptions,
     visibility: Visibility,
 ) -> (Effect, LockVerdict) {
     if !plan.effect().writes {
         return (plan.effect(), LockVerdict::Write);
     }
     let now = Hlc::end_of_millisecond(visibility.now_ms);
-    let verdict = judge(reversal.key(), stored, reversal.earlier_entry(), visibility, now);
+    let policy =
+        LockPolicy { overwrites_possible_locks: options.overwrites_possible_locks, ..LockPolicy::default() };
+    let verdict = judge(reversal.key(), stored, reversal.earlier_entry(), policy, visibility, now);
     let effect = match verdict {
-        LockVerdict::Write | LockVerdict::CreateIfAbsent(_) => plan.effect(),
+        LockVerdict::Write | LockVerdict::CreateIfAbsent => plan.effect(),
         LockVerdict::Unchanged => Effect::default(),
-        LockVerdict::Skip => Effect::LOCKED,
+        LockVerdict::Skip { .. } => Effect::LOCKED,
     };
     (effect, verdict)
 }
@@ -90,9 +107,15 @@ pub(super) struct Prediction {
 }
 
 impl Prediction {
-    fn new(reversal: &impl Reversal, stored: Option<Entry>, member: &ActiveMember) -> Self {
+    fn new(
+        reversal: &impl Reversal,
+        stored: Option<Entry>,
+        member: &ActiveMember,
+        options: &WriteOptions,
+    ) -> Self {
         let (stored, visibility) = (stored.unwrap_or_default(), member.replica.visibility());
-        let (effect, _) = spare_locks(reversal, &reversal.plan(&stored, visibility), &stored, visibility);
+        let (effect, _) =
+            spare_locks(reversal, &reversal.plan(&stored, visibility), &stored, options, visibility);
         Self {
             effect,
             is_uncertain: effect.writes && reversal.is_uncertain(&stored, visibility, effect),
@@ -101,26 +124,26 @@ impl Prediction {
     }
 }
 
-/// Predicts the effects from the entries on `members`, because a later write may not have reached this member yet.
+/// Predicts the effects from the entries on the members that `options` requires, because a later write may not have reached this member yet.
 pub(super) async fn predict<R: Reversal>(
     service: &MemberService,
     member: &ActiveMember,
     reversals: &[R],
-    members: HowMany,
+    options: &WriteOptions,
 ) -> Result<Vec<Prediction>, ServiceError> {
     let (mut digests, mut predictions) = (Vec::new(), Vec::new());
     for reversal in reversals {
         let key = reversal.key();
         let stored = member.replica.read_entry(key).await?;
         digests.push((key.clone(), entry_digest(key, stored.as_ref(), &member.replica.digest_key)));
-        predictions.push(Prediction::new(reversal, stored, member));
+        predictions.push(Prediction::new(reversal, stored, member, options));
     }
-    let quorum = member.resolve_quorum(members, Some(QUORUM_TIMEOUT), None)?;
+    let quorum = member.resolve_quorum(options.w, Some(QUORUM_TIMEOUT), None)?;
     let confirmed = member.confirm_digests(quorum, digests, &service.replication_permits).await;
     let mut reads = Vec::new();
     for ((reversal, prediction), is_confirmed) in reversals.iter().zip(&mut predictions).zip(confirmed) {
         if !is_confirmed {
-            reads.push(predict_from_quorum(member, quorum, reversal, prediction).boxed());
+            reads.push(predict_from_quorum(member, quorum, reversal, options, prediction).boxed());
         }
     }
     stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX).try_collect::<()>().await?;
@@ -131,13 +154,14 @@ async fn predict_from_quorum(
     member: &ActiveMember,
     quorum: Quorum,
     reversal: &impl Reversal,
+    options: &WriteOptions,
     prediction: &mut Prediction,
 ) -> Result<(), ServiceError> {
     let stored = match member.quorum_read_via_protocol(quorum, reversal.key().clone(), None).await? {
         ReadResult::Merged(entry) => entry,
         ReadResult::Unchanged | ReadResult::Stored => member.replica.read_entry(reversal.key()).await?,
     };
-    *prediction = Prediction::new(reversal, stored, member);
+    *prediction = Prediction::new(reversal, stored, member, options);
     Ok(())
 }
 
@@ -152,16 +176,16 @@ pub(super) async fn execute<R: Reversal>(
     mut report: impl FnMut(&R, Result<Effect, String>),
 ) -> Result<Option<usize>, ServiceError> {
     let (mut write, mut digest_bytes) = (service.admit_change(options, Cause::Undo)?.for_many_keys(), 0);
-    let (mut conditional, mut conditional_values) = (Vec::new(), Vec::new());
-    for (reversal, Prediction { effect, .. }) in reversals.iter().zip(predictions) {
+    let mut conditional = Vec::new();
+    for (index, (reversal, Prediction { effect, .. })) in reversals.iter().zip(predictions).enumerate() {
         let outcome = match effect.writes && !is_dry_run {
-            true => apply(service, &mut write, reversal).await?,
+            true => apply(service, &mut write, reversal, options).await?,
             false => Ok((effect, LockVerdict::Write)),
         };
         match outcome {
-            Ok((effect, LockVerdict::CreateIfAbsent(value))) => {
-                conditional.push((reversal, effect));
-                conditional_values.push((reversal.key().clone(), value));
+            Ok((effect, LockVerdict::CreateIfAbsent)) => {
+                let (key, earlier) = (reversal.key().clone(), Arc::new(reversal.earlier_entry().clone()));
+                conditional.push(Recreation { key, earlier, label: (index, effect) });
             }
             Ok((effect, _)) => report(reversal, Ok(effect)),
             Err(error) => report(reversal, Err(error.to_string())),
@@ -173,11 +197,10 @@ pub(super) async fn execute<R: Reversal>(
     let sent_bytes = write.needs_replicas().then(|| digest_bytes + write.held_bytes());
     // The wait lets the client read the result at any member. If it fails, repair delivers the keys.
     write.replicate(&service.replication_permits).await;
-    let results = service.create_if_absent(conditional_values, &options.author).await;
-    for ((reversal, effect), result) in conditional.into_iter().zip(results) {
-        match result {
-            Ok(was_absent) => report(reversal, Ok(if was_absent { effect } else { Effect::LOCKED })),
-            Err(error) => report(reversal, Err(error.to_string())),
+    let results = service.create_if_absent(conditional, ImportOptions::RESTORE, &options.author).await;
+    for (Recreation { label: (index, effect), .. }, result) in results {
+        if let Some(reversal) = reversals.get(index) {
+            report(reversal, result.map(|is_written| if is_written { effect } else { Effect::LOCKED }));
         }
     }
     Ok(sent_bytes)
@@ -188,13 +211,14 @@ async fn apply(
     service: &MemberService,
     write: &mut MultiKeyWrite,
     reversal: &impl Reversal,
+    options: &WriteOptions,
 ) -> Result<Result<(Effect, LockVerdict), OperationError>, ServiceError> {
     let key = reversal.key();
     let bytes = key.as_bytes().len() + reversal.earlier_entry().estimated_size();
     service.node_state.supervisor.disk_space.admit_write(bytes)?;
     let applied = edit_key(&write.serving, key, |stored, editor| {
         let plan = reversal.plan(&stored, editor.visibility());
-        let (effect, verdict) = spare_locks(reversal, &plan, &stored, editor.visibility());
+        let (effect, verdict) = spare_locks(reversal, &plan, &stored, options, editor.visibility());
         if verdict != LockVerdict::Write {
             return Ok((None, Ok((effect, verdict))));
         }

@@ -182,7 +182,7 @@ pub(super) async fn undo_locally(
                 .then(|| "may have lost some of the deleted keys, because a file is damaged or gone".into()),
         );
     }
-    let options = step::write_options(&member, author, request.force);
+    let options = step::write_options(&member, author, request.force, request.overwrite_possible_locks);
     let mut later = LaterRemovals::new(change_us, found.prefix.clone(), request.force);
     let mut reader = PartReader { log: Arc::clone(&log), found, open: None, position: start };
     let (started_at, mut step_bytes, mut failed_parts) = (Instant::now(), FIRST_STEP_BYTES, BTreeSet::new());
@@ -303,18 +303,18 @@ async fn undo_step(
 ) -> Result<(Undone, usize), ServiceError> {
     let member = service.member_for_read()?;
     later.inform(service, &member, &mut keys).await?;
-    let mut predictions = step::predict(service, &member, &keys, options.w).await?;
+    let mut predictions = step::predict(service, &member, &keys, options).await?;
     let doubtful = (keys.iter_mut().zip(&predictions))
         .filter_map(|(key, prediction)| later.needs_pages(key, *prediction).then_some(key))
         .collect();
     if compare_range_deletes(service, &member, doubtful).await? {
-        predictions = step::predict(service, &member, &keys, options.w).await?;
+        predictions = step::predict(service, &member, &keys, options).await?;
     }
     let blocked = (keys.iter_mut().zip(&predictions))
         .filter_map(|(key, prediction)| later.is_blocked_by_tombstone(key, *prediction).then_some(key))
         .collect();
     if later.excuse_undo_tombstones(service, &member, blocked).await? {
-        predictions = step::predict(service, &member, &keys, options.w).await?;
+        predictions = step::predict(service, &member, &keys, options).await?;
     }
     later.is_uncertain |= predictions.iter().any(|prediction| prediction.is_uncertain);
     let mut total = Undone::default();
