@@ -28,6 +28,7 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::time::timeout;
 
 pub use self::link::{Caller, Supervisor};
+use self::processes::Descendants;
 pub use self::signals::{Signals, die_of};
 pub use self::stand_in::stand_in;
 use crate::error::CliError;
@@ -45,6 +46,7 @@ const EXIT_NOT_FOUND: u8 = 127;
 /// The only job of a supervisor. Each of its waits also forwards the supervisor's signals.
 pub struct Job {
     command: Pid,
+    descendants: Descendants,
     status: Option<ExitStatus>,
     has_ended: bool,
     is_terminating: bool,
@@ -63,9 +65,12 @@ impl Job {
         signals: Signals,
         shares_terminal: bool,
     ) -> Result<Self, CliError> {
-        processes::adopt_orphans().map_err(setup_error)?;
+        let descendants = Descendants::adopt().map_err(setup_error)?;
         let exits = unix::signal(SignalKind::child()).map_err(setup_error)?;
-        if !shares_terminal {
+        if shares_terminal {
+            // The command can make the terminal stop its group before the supervisor has left it.
+            signals::resist_job_control()?;
+        } else {
             setsid().map_err(setup_error)?;
             command.process_group(0);
         }
@@ -79,7 +84,15 @@ impl Job {
         }
         let command = Pid::from_child(&child);
         caller.report_start(command);
-        Ok(Self { command, status: None, has_ended: false, is_terminating: false, exits, signals })
+        Ok(Self {
+            command,
+            descendants,
+            status: None,
+            has_ended: false,
+            is_terminating: false,
+            exits,
+            signals,
+        })
     }
 
     /// Sends SIGTERM to every process, unless they have already had it.
@@ -97,8 +110,7 @@ impl Job {
     fn forward(&mut self, signal: Signal) {
         if signal == Signal::TERM {
             self.is_terminating = true;
-            // A stopped process handles a signal only once it continues.
-            processes::signal_descendants(&[Signal::TERM, Signal::CONT]);
+            self.descendants.terminate();
         } else if self.status.is_none() {
             for signal in [signal, Signal::CONT] {
                 let _ =
@@ -137,7 +149,7 @@ impl Job {
     pub async fn kill(mut self) -> ExitStatus {
         let mut interval = KILL_INTERVAL;
         while !self.has_ended {
-            processes::signal_descendants(&[Signal::KILL]);
+            self.descendants.kill();
             self.wait_for_all(interval).await;
             interval = (interval + interval / 8).min(Duration::from_secs(1));
         }

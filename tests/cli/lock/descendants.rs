@@ -33,6 +33,16 @@ fn process_in_another_session_ends_before_the_next_holder_starts() {
 }
 
 #[test]
+fn chain_of_short_lived_processes_is_killed_with_the_holder() {
+    let cluster = Cluster::start(1, &[]);
+    fs::write(cluster.temp_dir().join("chain"), "echo >>steps; test -e chain && sh chain &").unwrap();
+    let mut holder = Holder::start(&cluster, &[0], "setsid sh chain");
+    wait_line(&cluster, "steps");
+    holder.process.0.kill().unwrap();
+    run(&mut lock(&cluster, &[0], &[], "rm steps; sleep 0.5; test ! -e steps"), WAIT_TIMEOUT).expect_code(0);
+}
+
+#[test]
 fn background_process_keeps_the_lock_after_the_command_has_returned() {
     let cluster = Cluster::start(1, &[]);
     // This also waits until the output is closed.
@@ -85,6 +95,22 @@ fn first_process_of_a_container_stops_its_job_and_releases_the_lock() {
     send_signal(first_process, "TERM");
     assert_eq!(container.wait_exit().code(), Some(143));
     assert_eq!(cluster.api(0).get_text("job"), None);
+}
+
+#[test]
+fn stopped_waiter_spares_the_children_that_it_has_inherited() {
+    let cluster = Cluster::start(1, &[]);
+    let _holder = Holder::start(&cluster, &[0], "");
+    let line = r#"sleep 600 & echo $! >sidecar; exec "$0" lock job --endpoint "$1" -- true 2>notice"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", line]).arg(mangrove().get_program()).arg(cluster.nodes[0].url());
+    let mut waiter = ChildGuard(shell.current_dir(cluster.temp_dir()).spawn().unwrap());
+    wait_line(&cluster, "notice");
+    send_signal(waiter.0.id(), "TERM");
+    waiter.wait_exit();
+    let sidecar = wait_line(&cluster, "sidecar").parse().unwrap();
+    assert!(is_running(sidecar));
+    send_signal(sidecar, "KILL");
 }
 
 #[test]

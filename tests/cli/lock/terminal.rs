@@ -65,6 +65,16 @@ fn ctrl_c_reaches_the_command_and_stops_the_calling_script() {
 }
 
 #[test]
+fn background_job_that_prompts_at_once_keeps_its_lock() {
+    let cluster = Cluster::start(1, &[]);
+    let Some(mut terminal) = Terminal::open(&cluster) else { return };
+    terminal.send("$LOCK sh -c 'read a; echo $a >answer' &\n");
+    wait_renewals(&cluster, 0);
+    terminal.send("fg; echo $? >code\nyes\n");
+    assert_eq!([wait_line(&cluster, "answer"), wait_line(&cluster, "code")], ["yes", "0"]);
+}
+
+#[test]
 fn suspended_job_keeps_its_lock_until_it_is_resumed() {
     let cluster = Cluster::start(1, &[]);
     let Some(mut terminal) = Terminal::open(&cluster) else { return };

@@ -71,6 +71,8 @@ pub(crate) struct CommandLine {
 enum TopCommand {
     // `serve` builds its own runtime, because the right one depends on the node's settings.
     Serve(Box<serve::ServeArgs>),
+    // `lock` needs none, because it only waits for its supervisor.
+    Lock(Box<lock::LockArgs>),
     #[command(flatten)]
     Other(Box<Command>),
 }
@@ -92,7 +94,6 @@ enum Command {
     Usage(usage::UsageArgs),
     Watch(watch::WatchArgs),
     Batch(batch::BatchArgs),
-    Lock(lock::LockArgs),
     History(history::HistoryArgs),
     Undo(undo::UndoArgs),
     Bundle(bundle::BundleArgs),
@@ -164,6 +165,7 @@ pub fn run(node: &NodeCommands) -> Result<(), CliError> {
             serve::print_config(&arguments.load_settings()?, arguments.json)
         }
         TopCommand::Serve(arguments) => (node.serve)(&arguments),
+        TopCommand::Lock(_) => lock::run(),
         TopCommand::Other(command) => {
             let builder = match &*command {
                 Command::Bundle(arguments) if arguments.runs_agent() => (node.prepare_small_daemon)(),
@@ -187,9 +189,7 @@ fn supervise_lock() -> Result<(), CliError> {
 /// Configures the Tokio runtime for `command`. Commands mostly wait for the network and need few threads.
 fn runtime_builder(command: &Command) -> Builder {
     match command {
-        Command::Bench(_) | Command::Dev(_) | Command::Lock(_) | Command::Simulate(_) => {
-            Builder::new_current_thread()
-        }
+        Command::Bench(_) | Command::Dev(_) | Command::Simulate(_) => Builder::new_current_thread(),
         // Between two requests, a command may block the main thread on output or on user input. A separate
         // worker thread keeps polling the connections meanwhile. If the node closes a connection, the worker
         // notices, and the next request does not reuse that connection.
@@ -232,7 +232,6 @@ async fn execute(command: Command, node: &NodeCommands) -> Result<(), CliError> 
         Command::Usage(arguments) => usage::run(arguments).await,
         Command::Watch(arguments) => watch::run(arguments).await,
         Command::Batch(arguments) => batch::run(arguments).await,
-        Command::Lock(_) => lock::run(),
         Command::Bundle(arguments) => ::bundle::cli::run(arguments).await,
         Command::History(arguments) => history::run(arguments).await,
         Command::Undo(arguments) => undo::run(arguments).await,

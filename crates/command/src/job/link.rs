@@ -79,6 +79,12 @@ pub struct Caller {
 impl Caller {
     /// Makes this process a supervisor, and returns its arguments.
     pub fn connect() -> Result<(Self, Vec<OsString>), CliError> {
+        // The caller takes an exit code for the command's, so a supervisor that cannot finish must not have one.
+        let report_panic = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            report_panic(panic);
+            std::process::abort();
+        }));
         Self::receive_task().map_err(setup_error)
     }
 

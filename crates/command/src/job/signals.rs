@@ -13,11 +13,24 @@ use crate::error::CliError;
 const FORWARDED: [Signal; 6] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
 
+pub(super) fn forwarded() -> impl Iterator<Item = Signal> {
+    without_ignored(FORWARDED)
+}
+
+/// Keeps the terminal from stopping this process. Its commands do not inherit that.
+pub(super) fn resist_job_control() -> Result<(), CliError> {
+    for kind in without_ignored([Signal::TSTP, Signal::TTIN, Signal::TTOU]) {
+        // The handler outlives the listener.
+        drop(signal(SignalKind::from_raw(kind.as_raw())).map_err(setup_error)?);
+    }
+    Ok(())
+}
+
 /// Omits the signals that this process ignores, such as SIGHUP under nohup, because a handler would keep the command from
 /// inheriting that setting.
-pub(super) fn forwarded() -> impl Iterator<Item = Signal> {
+fn without_ignored(signals: impl IntoIterator<Item = Signal>) -> impl Iterator<Item = Signal> {
     let ignored = processes::ignored_signals();
-    FORWARDED.into_iter().filter(move |signal| ignored & (1 << (signal.as_raw() - 1)) == 0)
+    signals.into_iter().filter(move |signal| ignored & (1 << (signal.as_raw() - 1)) == 0)
 }
 
 /// The signals that a supervisor has received since its call of [`Signals::listen`].

@@ -16,12 +16,14 @@ use signal_hook::iterator::exfiltrator::WithOrigin;
 use signal_hook::low_level::siginfo::Origin;
 
 use super::link::Supervisor;
+use super::processes::Descendants;
 use super::{KILL_INTERVAL, die_of, exit_code, exit_with, processes, setup_error, signals};
 use crate::error::CliError;
 
 /// Starts a supervisor, passes signals on to it, and ends as it does. If the supervisor dismisses this process instead,
 /// `on_dismissal` gets the supervisor's process ID.
 pub fn stand_in(role: &str, arguments: &[OsString], on_dismissal: impl FnOnce(Pid)) -> Result<(), CliError> {
+    let descendants = Descendants::adopt().map_err(setup_error)?;
     let end = wait_for_supervisor(role, arguments).map_err(setup_error)?;
     let result = match end.outcome {
         Outcome::Dismissed { supervisor, code } => {
@@ -30,13 +32,14 @@ pub fn stand_in(role: &str, arguments: &[OsString], on_dismissal: impl FnOnce(Pi
         }
         Outcome::Exited(status) if status.signal().is_none() => exit_with(exit_code(status)),
         Outcome::Exited(status) => {
-            // This process has inherited whatever the supervisor has left.
-            while processes::signal_descendants(&[Signal::KILL]) && processes::reap(Pid::INIT).has_children {
-                thread::sleep(KILL_INTERVAL);
-            }
+            // The supervisor dies of these signals only before it has a job.
             if let Some(signal) = signals::forwarded().find(|signal| Some(signal.as_raw()) == status.signal())
             {
                 return Err(die_of(signal));
+            }
+            // This process has inherited whatever the supervisor has left.
+            while descendants.kill() && processes::reap(Pid::INIT).has_children {
+                thread::sleep(KILL_INTERVAL);
             }
             let message = format!("the supervisor has died ({status}), so its command was killed");
             Err(CliError::Exit { code: exit_code(status), message: Some(message) })
@@ -57,7 +60,6 @@ enum Outcome {
 }
 
 fn wait_for_supervisor(role: &str, arguments: &[OsString]) -> io::Result<End> {
-    processes::adopt_orphans()?;
     let handled = signals::forwarded().chain([Signal::CHILD]).map(Signal::as_raw);
     let mut received = SignalsInfo::<WithOrigin>::new(handled)?;
     let (mut link, mut start) = Supervisor::command(role)?;
