@@ -150,6 +150,17 @@ def test_waiter_that_cannot_queue_still_gets_the_lock(kv: Client, node: Cluster,
     waiting.result().release()
 
 
+def test_waiter_whose_ticket_has_filled_the_quota_gets_the_lock(kv: Client, node: Cluster, key: str) -> None:
+    admin = node.clients[0]
+    with ThreadPoolExecutor() as pool, admin.lock(key, ttl=3600):
+        waiting = pool.submit(kv.lock, key, ttl=3600)
+        wait_until(lambda: waiters(admin, key))
+        (ticket,) = admin.list(f"{key}#")
+        # One of the two values fits, with what a quota adds for a key.
+        node.run(f"mangrove quota set {key} {len(ticket.key) + len(ticket.value) + 90}B")
+    waiting.result().release()
+
+
 @pytest.mark.parametrize("kind", LIBRARIES)
 def test_interrupted_waiter_deletes_its_ticket(kind: str, node: Cluster, cleanup: ExitStack, key: str) -> None:
     admin = node.clients[0]

@@ -10,6 +10,8 @@ import { Lease, RENEWAL_SHARE } from "./lease.js";
 import { encodeKey } from "./wire.js";
 
 const QUEUE_SUFFIX = "#waiters/";
+// With shorter TTLs, the renewals of many waiters would crowd out the holder's.
+export const TICKET_TTL_MIN = 5;
 // A killed waiter delays the others for at most this many seconds.
 export const TICKET_TTL_MAX = 15;
 const SPARE_SLOTS = 16;

@@ -3,10 +3,10 @@
 /** @import * as api from "../index.js" */
 /** @import { Grant } from "./lease.js" */
 /** @import { Transport } from "./transport.js" */
-import { LockHeldError, MangroveError, RejectedError } from "./errors.js";
+import { LockHeldError, MangroveError, QuotaExceededError, RejectedError } from "./errors.js";
 import { isTransient, Lease, RENEWAL_SHARE } from "./lease.js";
 import { LeaseRequests } from "./lease-requests.js";
-import { Place, TICKET_TTL_MAX } from "./lock-queue.js";
+import { Place, TICKET_TTL_MAX, TICKET_TTL_MIN } from "./lock-queue.js";
 import { Health } from "./log.js";
 import { backoff, now, onAbort, sleep, within } from "./time.js";
 import { decodeKey, encodeKey } from "./wire.js";
@@ -22,6 +22,8 @@ const LOSS_PAUSE = 0.1;
 const QUICK_POLL_TIME = 0.1;
 // A waiter whose token has stopped working waits this long for the token's file to be replaced.
 const ROTATION_TIME = 15;
+// A waiter tries again this often after a quota has refused the lock, because tickets count towards it.
+const QUOTA_RETRIES_MAX = 10;
 
 /** One call's wait for a lock. */
 export class Waiter {
@@ -35,6 +37,7 @@ export class Waiter {
   /** @type {api.Entry | undefined} The lock's entry as of the last response. */
   #holder;
   #quickPolls = 0;
+  #quotaRetries = 0;
   #markLeft = () => {};
   /** @type {Promise<void>} It resolves once the waiter has deleted what it no longer needs, or has failed to. */
   left = new Promise((resolve) => {
@@ -56,7 +59,7 @@ export class Waiter {
     const { signal } = this.#stopped;
     this.lease = new Lease(new LeaseRequests(transport, ttl, ttl), decodeKey(encodeKey(key)), value, signal);
     this.#transport = transport;
-    this.#requests = new LeaseRequests(transport, Math.min(ttl, TICKET_TTL_MAX), ttl);
+    this.#requests = new LeaseRequests(transport, Math.min(Math.max(ttl, TICKET_TTL_MIN), TICKET_TTL_MAX), ttl);
     this.#place = new Place(this.#requests, this.lease, signal);
     this.#health = new Health(transport.logger, `The wait for the ${this.lease.name}`);
   }
@@ -138,6 +141,11 @@ export class Waiter {
     try {
       return await this.lease.acquire(unlessPrefix);
     } catch (error) {
+      if (error instanceof QuotaExceededError && this.#wasRefused && this.#quotaRetries++ < QUOTA_RETRIES_MAX) {
+        this.#place.isUsable = false;
+        await this.#place.ticket?.release();
+        return;
+      }
       if (!(error instanceof LockHeldError) || this.#isOver()) throw error;
       this.#wasRefused = true;
       this.#holder = this.lease.other;

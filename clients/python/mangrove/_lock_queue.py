@@ -16,6 +16,8 @@ from ._runtime import Signal
 from ._wire import Entry
 
 QUEUE_SUFFIX = "#waiters/"
+# With shorter TTLs, the renewals of many waiters would crowd out the holder's.
+TICKET_TTL_MIN = 5.0
 # A killed waiter delays the others for at most this many seconds.
 TICKET_TTL_MAX = 15.0
 SPARE_SLOTS = 16

@@ -12,10 +12,10 @@ import time
 from contextlib import suppress
 
 from . import _wire as wire
-from ._errors import LockHeldError, MangroveError, RejectedError
+from ._errors import LockHeldError, MangroveError, QuotaExceededError, RejectedError
 from ._lease import RENEWAL_SHARE, TRANSIENT, Grant, Lease
 from ._lease_requests import LeaseRequests
-from ._lock_queue import TICKET_TTL_MAX, Place
+from ._lock_queue import TICKET_TTL_MAX, TICKET_TTL_MIN, Place
 from ._log import Health, logger
 from ._race import Race
 from ._transport import Transport, backoff
@@ -31,6 +31,8 @@ LOSS_PAUSE = 0.1
 QUICK_POLL_TIME = 0.1
 # A waiter whose token has stopped working waits this long for the token's file to be replaced.
 ROTATION_TIME = 15.0
+# A waiter tries again this often after a quota has refused the lock, because tickets count towards it.
+QUOTA_RETRIES_MAX = 10
 
 
 class Waiter:
@@ -45,14 +47,14 @@ class Waiter:
         key = wire.decode_key(wire.encode_key(key))
         self.lease = Lease(LeaseRequests(transport, ttl, ttl), key, value, self._race.ended)
         self.has_left = transport.runtime.signal()
-        self._requests = LeaseRequests(transport, min(ttl, TICKET_TTL_MAX), ttl)
+        self._requests = LeaseRequests(transport, min(max(ttl, TICKET_TTL_MIN), TICKET_TTL_MAX), ttl)
         self._place = Place(self._requests, self.lease, self._race.ended)
         self._health = Health(f"The wait for the lock {key!r}")
         self._ends_at = math.inf
         self._was_refused = False
         # The lock's entry as of the last response.
         self._holder: wire.Entry | None = None
-        self._quick_polls = 0
+        self._quick_polls = self._quota_retries = 0
         # Whoever takes this mutex first starts the clean-up. Nobody waits for it, so a fork may copy it.
         self._leaving = threading.Lock()
 
@@ -126,6 +128,14 @@ class Waiter:
         except LockHeldError:
             if self._is_over():
                 raise
+        except QuotaExceededError:
+            self._quota_retries += 1
+            if not self._was_refused or self._quota_retries > QUOTA_RETRIES_MAX:
+                raise
+            self._place.is_usable = False
+            if self._place.ticket:
+                await self._place.ticket.release()
+            return None
         self._was_refused, self._holder = True, self.lease.other
         return None
 

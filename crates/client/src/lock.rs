@@ -44,7 +44,8 @@ pub struct Lock {
 impl Client {
     /// Waits until the earlier waiters have had their turn, the key is free and a majority of the members is available, and
     /// takes the lock. If the program dies, the lock expires after `ttl`, which must be from 1 s to 24 h. The access token
-    /// must be able to read and write the key.
+    /// must be able to read and write the key. As with Tokio's mutex, a future that is neither polled nor dropped blocks the
+    /// later waiters.
     ///
     /// # Errors
     /// Fails if a node rejects a request, or if the cluster does not decide conditions. A call that fails deletes what it has

@@ -10,7 +10,7 @@ use model::Key;
 
 use super::{Holder, lock, wait_line};
 use crate::support::{
-    ChildGuard, Cluster, WAIT_TIMEOUT, mangrove, run, send_signal, start_proxy, wait_until,
+    ChildGuard, Cluster, WAIT_TIMEOUT, mangrove, run, run_cli, send_signal, start_proxy, wait_until,
 };
 
 fn wait_tickets(cluster: &Cluster, count: usize) {
@@ -101,6 +101,17 @@ fn waiter_that_is_stopped_during_its_request_releases_the_lock() {
     link.is_silent.store(false, Ordering::SeqCst);
     waiter.wait_exit();
     assert_eq!(cluster.api(0).get_text("job"), None);
+}
+
+#[test]
+fn waiter_whose_ticket_has_filled_the_quota_gets_the_lock() {
+    let cluster = Cluster::start(1, &[]);
+    let mut holder = Holder::start(&cluster, &[0], "");
+    let mut waiter = start_waiter(&cluster, 0, "waiter");
+    wait_tickets(&cluster, 1);
+    run_cli(cluster.api(0), &["quota", "set", "job", "200"]).expect_code(0);
+    fs::write(cluster.temp_dir().join("done"), "").unwrap();
+    assert_eq!((holder.process.wait_exit().code(), waiter.wait_exit().code()), (Some(0), Some(0)));
 }
 
 #[test]

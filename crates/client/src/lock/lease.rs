@@ -223,6 +223,15 @@ pub(super) fn is_transient(error: &Error) -> bool {
     is_outage(error) || matches!(error, Error::OutcomeUnknown(_))
 }
 
+pub(super) fn is_token_refused(error: &Error) -> bool {
+    matches!(error, Error::Problem(problem) if problem.status == 401)
+}
+
+/// Returns whether a repetition of the request would fail too, even with a rotated token.
+pub(super) fn is_rejection(error: &Error) -> bool {
+    !is_transient(error) && !is_token_refused(error)
+}
+
 /// Returns whether the key may have this holder's value after a write has failed. Even a failed condition may be due to
 /// the same write at another node.
 fn needs_read(error: &Error) -> bool {

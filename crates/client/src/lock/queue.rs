@@ -15,14 +15,16 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::error::LockError;
-use super::lease::Lease;
+use super::lease::{Lease, is_rejection};
 use super::requests::Requests;
 use crate::client::Client;
 use crate::error::Error;
 use crate::list::{Listing, Row};
 
 const PREFIX_SUFFIX: &[u8] = b"#waiters/";
-/// A waiter that was killed delays the others for at most this long, or for the lock's TTL.
+/// A ticket has the lock's TTL within these bounds. Shorter ones would let the renewals of many waiters crowd out the holder's,
+/// and longer ones would let a dead waiter delay the others too much.
+const TICKET_TTL_MIN: Duration = Duration::from_secs(5);
 const TICKET_TTL_MAX: Duration = Duration::from_secs(15);
 /// Waiters that arrive together rarely choose the same of this many slots.
 const SPARE_SLOTS: usize = 16;
@@ -67,7 +69,7 @@ impl Queue {
     pub fn new(client: &Client, lock: &Key, ttl: Duration) -> Option<Self> {
         let prefix = [lock.as_bytes(), PREFIX_SUFFIX].concat();
         Key::new([&prefix[..], &[0; SLOT_DIGITS_MAX]].concat()).ok()?;
-        let ticket_ttl = ttl.min(TICKET_TTL_MAX);
+        let ticket_ttl = ttl.clamp(TICKET_TTL_MIN, TICKET_TTL_MAX);
         Some(Self { requests: Requests::new(client, ticket_ttl), prefix, ticket_ttl })
     }
 
@@ -99,7 +101,8 @@ impl Queue {
         Place { rank, attempted: Some(attempted), in_use, task }
     }
 
-    /// Stores the ticket again even after it has expired, so that an outage does not cost the waiter its place.
+    /// Stores the ticket again even after it has expired, so that an outage does not cost the waiter its place. It returns if
+    /// a node rejects the ticket, as under a full quota.
     async fn keep_ticket(&self, lease: &mut Lease, value: &Bytes, attempting: oneshot::Sender<()>) {
         let mut attempting = Some(attempting);
         loop {
@@ -110,6 +113,9 @@ impl Queue {
             {
                 *lease = other;
                 continue;
+            }
+            if matches!(&result, Err(LockError::Request(error)) if is_rejection(error)) {
+                return;
             }
             drop(attempting.take());
             sleep(self.ticket_ttl / if result.is_ok() { 4 } else { 16 }).await;
@@ -143,6 +149,10 @@ impl Place {
             let _ = attempted.await;
         }
         self.attempted = None;
+    }
+
+    pub fn is_rejected(&self) -> bool {
+        self.task.is_finished()
     }
 
     /// Deletes the ticket.

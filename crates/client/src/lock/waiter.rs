@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::error::LockError;
-use super::lease::{Grant, Lease, is_transient};
+use super::lease::{Grant, Lease, is_rejection, is_token_refused, is_transient};
 use super::options::LockOptions;
 use super::queue::{Place, Queue, Rank};
 use super::requests::Requests;
@@ -23,12 +23,17 @@ use crate::long_poll::LongPoll;
 /// A waiter asks the majority at least this often, because the node of its long poll may be cut off or silent.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const LONG_POLL_MARGIN: Duration = Duration::from_millis(500);
+/// Polls that end sooner than this are paced after a few in a row, because nodes behind a load balancer may disagree.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const QUICK_POLLS_MAX: u32 = 3;
 /// The bounds of the backoff after a lost attempt. Each pause is randomly extended by up to 100%.
 const LOSS_PAUSE_MIN: Duration = Duration::from_millis(5);
 const LOSS_PAUSE_MAX: Duration = Duration::from_millis(100);
 const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
 /// A waiter outlasts the refusal of its token for this long, because the new token may still be on its way to the file.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The number of times that a waiter tries again after a quota has refused the lock, because tickets count towards it.
+const QUOTA_RETRIES_MAX: u32 = 10;
 /// A waiter that stops spends at most this long on deleting its keys, which otherwise expire.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -72,6 +77,8 @@ pub(super) struct Waiter<'a> {
     gone: BTreeSet<Rank>,
     obstacle: Option<Obstacle>,
     is_first: bool,
+    quick_polls: u32,
+    quota_retries: u32,
     /// The last [`LockError::Held`].
     held: LockError,
 }
@@ -96,6 +103,8 @@ impl<'a> Waiter<'a> {
             gone: BTreeSet::new(),
             obstacle: None,
             is_first: false,
+            quick_polls: 0,
+            quota_retries: 0,
             held: LockError::held_in_turn(),
         }
     }
@@ -148,6 +157,15 @@ impl<'a> Waiter<'a> {
         if let Err(held @ LockError::Held { .. }) = &result {
             self.held = held.clone();
         }
+        if self.is_first
+            && self.quota_retries < QUOTA_RETRIES_MAX
+            && matches!(&result, Err(LockError::Request(Error::Problem(problem))) if problem.slug() == "quota-exceeded")
+        {
+            self.quota_retries += 1;
+            self.queue = None;
+            OptionFuture::from(self.place.take().map(Place::leave)).await;
+            return Err(LockError::held_in_turn());
+        }
         result
     }
 
@@ -155,9 +173,15 @@ impl<'a> Waiter<'a> {
     /// search, so it never delays the response to a release.
     async fn wait(&mut self, pause: Duration) -> Result<bool, Error> {
         if let Some(obstacle) = self.obstacle.take() {
+            let next_poll_at = Instant::now() + POLL_INTERVAL_MIN;
             let value = self.wait_for_change(&obstacle).await?;
             let is_lock = obstacle.ticket.is_none();
             self.obstacle = self.observe(obstacle.key, obstacle.ticket, value);
+            let is_quick = self.obstacle.is_some() && Instant::now() < next_poll_at;
+            self.quick_polls = if is_quick { self.quick_polls.saturating_add(1) } else { 0 };
+            if self.quick_polls > QUICK_POLLS_MAX {
+                sleep_until(next_poll_at).await;
+            }
             if is_lock || self.obstacle.is_some() {
                 return Ok(self.obstacle.is_none());
             }
@@ -171,7 +195,7 @@ impl<'a> Waiter<'a> {
     /// Returns the nearest ticket ahead, so that each turn wakes only one waiter, or else the holder's value.
     async fn find_obstacle(&mut self) -> Result<Option<Obstacle>, Error> {
         let ahead = match self.find_nearest_ticket().await {
-            Err(error) if !is_transient(&error) && !is_token_refused(&error) => {
+            Err(error) if is_rejection(&error) => {
                 self.queue = None;
                 None
             }
@@ -195,6 +219,9 @@ impl<'a> Waiter<'a> {
         // The listing follows the write, so that it shows the waiters that have arrived at the same time.
         place.wait_until_attempted().await;
         let tickets = queue.list().await?.into_iter();
+        if place.is_rejected() {
+            return Ok(None);
+        }
         let ahead = tickets.filter(|ticket| ticket.rank < place.rank && !self.gone.contains(&ticket.rank));
         let nearest = ahead.max_by(|one, other| one.rank.cmp(&other.rank));
         Ok(nearest.map(|ticket| Obstacle { key: ticket.key, ticket: Some(ticket.rank), etag: ticket.etag }))
@@ -226,8 +253,4 @@ impl<'a> Waiter<'a> {
         }
         Some(Obstacle { key, ticket, etag: value.etag })
     }
-}
-
-fn is_token_refused(error: &Error) -> bool {
-    matches!(error, Error::Problem(problem) if problem.status == 401)
 }
