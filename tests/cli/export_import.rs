@@ -1,15 +1,17 @@
 //! Tests that an import restores missing data, but does not undo later writes or deletes unless asked to.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use crate::support::{
-    Api, ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, copy_dir, mangrove, operator_token,
-    parse_json, run, run_cli, run_cli_with_token, start_proxy, start_with_access_tokens, wait_until,
+    Api, ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, copy_dir, listen, mangrove,
+    operator_token, parse_json, run, run_cli, run_cli_with_token, start_proxy, start_with_access_tokens,
+    wait_until,
 };
 use bytes::Bytes;
 use hyper::Method;
@@ -501,7 +503,10 @@ fn export_that_lacks_writes_exits_with_3_and_displaces_no_complete_one() {
     // The member has not noticed the cut yet.
     cluster.api(0).isolate("5m");
     cluster.api(1).put("new?w=quorum", "v");
+    let (_, displaced) = export(0, 3);
+    export(0, 3);
     let (keys, incomplete) = export(0, 3);
+    assert!(first.exists() && !displaced.exists() && fs::read_dir(&dir).unwrap().count() == 3);
     assert!(keys == 1 && incomplete.to_str().unwrap().ends_with(".incomplete.mangrove"));
     let files = cluster.temp_dir().join("files");
     run_cli(cluster.api(0), &["export", "--dir", files.to_str().unwrap()]).expect_code(3);
@@ -515,6 +520,65 @@ fn export_that_lacks_writes_exits_with_3_and_displaces_no_complete_one() {
     export(1, 0);
     export(1, 0);
     assert!(!first.exists() && !incomplete.exists());
+}
+
+/// Forwards each request to the server that `choose` returns for the request's head.
+fn start_load_balancer(address: SocketAddr, mut choose: impl FnMut(&str) -> SocketAddr + Send + 'static) {
+    let listener = listen(address);
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().map_while(Result::ok) {
+            let mut request = BufReader::new(client.try_clone().unwrap());
+            let lines = request.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+            let head: String = lines.map(|line| line + "\r\n").collect();
+            let mut server = TcpStream::connect(choose(&head)).unwrap();
+            write!(server, "{head}connection: close\r\n\r\n").unwrap();
+            let mut upload = server.try_clone().unwrap();
+            std::thread::spawn(move || std::io::copy(&mut request, &mut upload));
+            std::thread::spawn(move || std::io::copy(&mut server, &mut client));
+        }
+    });
+}
+
+#[test]
+fn export_to_directory_takes_no_page_from_a_member_that_lacks_writes() {
+    let mut cluster = Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
+    let (address, files) = (cluster.ports.next_address(), cluster.temp_dir().join("files"));
+    let (healthy, isolated) = (cluster.api(0), cluster.api(2));
+    isolated.isolate("5m");
+    healthy.put("new?w=quorum", "v");
+    fs::create_dir(&files).unwrap();
+    fs::write(files.join("new"), "v").unwrap();
+    fs::write(files.join("surplus"), "v").unwrap();
+    let mut page_servers = [isolated.address; 2].into_iter();
+    start_load_balancer(address, move |head| {
+        if head.contains("values=true") {
+            page_servers.next().unwrap_or(healthy.address)
+        } else {
+            healthy.address
+        }
+    });
+    let mut command = mangrove();
+    command.args(["export", "--dir", "--delete", "--yes", "--endpoint", &address.to_string()]).arg(&files);
+    run(&mut command, WAIT_TIMEOUT).expect_code(0);
+    assert!(files.join("new").exists() && !files.join("surplus").exists());
+}
+
+#[test]
+fn export_to_directory_needs_no_export_slot() {
+    let mut cluster = Cluster::start(2, FAST_REPAIR);
+    let (api, address, files) =
+        (cluster.api(0), cluster.ports.next_address(), cluster.temp_dir().join("files"));
+    api.put("k", "v");
+    let (sender, heads) = std::sync::mpsc::channel();
+    start_load_balancer(address, move |head| {
+        sender.send(head.to_owned()).unwrap();
+        api.address
+    });
+    let mut command = mangrove();
+    command.args(["export", "--dir", "--endpoint", &address.to_string()]).arg(&files);
+    run(&mut command, WAIT_TIMEOUT).expect_code(0);
+    assert!(files.join("k").exists());
+    assert_eq!(heads.try_iter().find(|head| head.contains("/v1/export")), None);
 }
 
 #[test]

@@ -52,7 +52,7 @@ fn no_command_passes_control_characters_to_a_terminal() {
         "$M get hash",
         "$M batch operations",
         "$M history text --json",
-        "$M export -",
+        "$M export /dev/tty >/dev/null",
         "$M bundle diff web site",
         "$M bundle diff web site --json",
         r#"$M import "$(cat site/page)""#,
@@ -60,6 +60,8 @@ fn no_command_passes_control_characters_to_a_terminal() {
         let screen = run_at_terminal(&cluster, line);
         assert!(screen.contains(r"\u202e") || screen.contains('\u{fffd}'), "{line}: {screen:?}");
     }
+    let refusal = run_at_terminal(&cluster, "$M export -; echo code $?");
+    assert!(refusal.contains("redirect the output") && refusal.contains("code 2"), "{refusal}");
     let shown: Value = serde_json::from_str(&run_at_terminal(&cluster, "$M batch operations")).unwrap();
     assert_eq!(shown, parse_json(&run_cli(api, &["batch", dir.join("operations").to_str().unwrap()])));
     assert!(run_at_terminal(&cluster, "$M bundle diff web site").contains("\x1b[31m-old\x1b[0m"));

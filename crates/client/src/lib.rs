@@ -139,7 +139,7 @@ pub use kv::{
     BatchOptions, DeleteOptions, Deleted, Head, Headed, PutOptions, Read, ReadOptions, Siblings, Value,
     Written,
 };
-pub use list::{Listing, Page, RangeDeleteOptions, Row};
+pub use list::{Listing, ListingPage, Page, RangeDeleteOptions, Row};
 pub use lock::{Lock, LockError, LockOptions};
 pub use long_poll::LongPoll;
 pub use mirror::{DecodedMirror, Mirror, MirrorOptions};

@@ -82,6 +82,20 @@ pub struct Listing {
     pub limit: Option<u64>,
 }
 
+/// One page of a [`Listing`]. Its times are in RFC 3339 format, by the clock of the node that has served it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListingPage {
+    /// The rows, in the order of the listing.
+    pub rows: Vec<Row>,
+    /// The rest of the listing, or `None` on the last page.
+    pub remaining: Option<Listing>,
+    /// The page reflects every write that a majority had at this time. It is `None` if the node states no such time.
+    pub complete_until: Option<String>,
+    /// The time of the request, or `None` if the node is older than 0.15.0.
+    pub served_at: Option<String>,
+}
+
 /// Options for a range delete.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RangeDeleteOptions {
@@ -139,14 +153,14 @@ impl Client {
             let client = client.clone();
             async move {
                 let Some(listing) = remaining else { return Ok::<_, Error>(None) };
-                let (rows, next) = client.fetch_page(&listing).await?;
-                let remaining = next.and_then(|next| listing.advance(rows.len() as u64, &next));
+                let ListingPage { rows, remaining, .. } = client.list_page(&listing).await?;
                 Ok(Some((rows, remaining)))
             }
         })
     }
 
-    async fn fetch_page(&self, listing: &Listing) -> Result<(Vec<Row>, Option<Key>), Error> {
+    /// Returns the first page of a listing, and how current it is. A page has room for at least one row.
+    pub async fn list_page(&self, listing: &Listing) -> Result<ListingPage, Error> {
         let limit = listing.limit.map_or(PAGE_ROWS_MAX, |limit| limit.clamp(1, PAGE_ROWS_MAX));
         let mut target = format!("/v1/kv?limit={limit}&{}", range_query(&listing.range));
         if listing.reverse {
@@ -168,7 +182,13 @@ impl Client {
         };
         // The response lists keys and folders separately, so sort them into one sequence.
         rows.sort_by(|a, b| compare_rows(a, b, listing.reverse));
-        Ok((rows, next))
+        let header = |name: &str| Some(response.headers.get(name)?.to_str().ok()?.to_owned());
+        Ok(ListingPage {
+            remaining: next.and_then(|next| listing.clone().advance(rows.len() as u64, &next)),
+            rows,
+            complete_until: header("mangrove-as-of"),
+            served_at: header("mangrove-time"),
+        })
     }
 
     /// Returns the number of keys in a range.

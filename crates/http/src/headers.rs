@@ -31,6 +31,9 @@ pub(crate) const STALE: HeaderName = HeaderName::from_static("mangrove-stale");
 /// `Mangrove-As-Of`: the response reflects every write that a majority of members had at this time.
 pub(crate) const AS_OF: HeaderName = HeaderName::from_static("mangrove-as-of");
 
+/// `Mangrove-Time`: the node's clock, with which a client can compare `Mangrove-As-Of`.
+pub(crate) const TIME: HeaderName = HeaderName::from_static("mangrove-time");
+
 /// `Mangrove-Hops`: the number of followers that have forwarded the request.
 pub(crate) const HOPS: HeaderName = HeaderName::from_static(service::HOPS_HEADER);
 /// See [`service::LOCAL_CONSISTENCY_HEADER`].

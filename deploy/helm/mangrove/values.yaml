@@ -199,7 +199,7 @@ exports:
   existingClaim: ""
   schedule: "0 3 * * *"
   timeZone: Etc/UTC
-  # The number of exports to keep.
+  # The number of complete exports to keep. At most as many incomplete ones are kept beside them.
   keep: 14
   suspend: false
 

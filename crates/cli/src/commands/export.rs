@@ -15,7 +15,6 @@ use std::num::NonZeroUsize;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::time::Instant;
 
 use clap::Args;
@@ -49,17 +48,18 @@ use crate::transfer::skipped::{
 /// every write that a majority had at its start. If none does, it exports the best copy, and exits with 3.
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// The output file, or - for stdout. An existing file is replaced only once the export has ended
+    /// The output file, or - for stdout unless that is a terminal. An existing file is replaced only once the export has ended
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
     /// Treat FILE as a directory and write one file per key, named after the key without the prefix. This is
-    /// the layout that import --dir reads. Only you can read new files. Exits with 3 if keys were skipped because they are not valid paths
+    /// the layout that import --dir reads. Only you can read new files. Exits with 3 if keys were skipped because they are not valid paths.
+    /// Locks are left out, which does not change the exit code
     #[arg(long)]
     dir: bool,
 
     /// With --dir, also delete the files that have no key, except hidden ones. Shows how many, and asks for
-    /// confirmation. Nothing is deleted if the node is cut off or stale
+    /// confirmation. Nothing is deleted if the export may be incomplete
     #[arg(long, requires = "dir", conflicts_with_all = ["keep", "verify"])]
     delete: bool,
 
@@ -68,7 +68,8 @@ pub(crate) struct ExportArgs {
     yes: bool,
 
     /// Treat FILE as a directory of exports: add one that is named after the time in UTC, and then delete all but
-    /// the newest COUNT. Other files are left alone. Nothing is deleted if the new export may be incomplete
+    /// the newest COUNT. Other files are left alone. Incomplete exports are counted separately, and never displace
+    /// a complete one
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["dir", "verify"])]
     keep: Option<NonZeroUsize>,
 
@@ -112,6 +113,25 @@ struct ExportSummary {
     file: Option<String>,
 }
 
+impl ExportSummary {
+    fn render(&self) -> String {
+        let tokens = match self.tokens {
+            0 => String::new(),
+            count => format!(" and {}", pluralize(count, "access token", "access tokens")),
+        };
+        format!(
+            "exported {}{tokens}, {}, in {:.1} s{}{}",
+            pluralize(self.keys, "key", "keys"),
+            format_bytes(self.bytes),
+            self.seconds,
+            self.complete_until
+                .as_ref()
+                .map_or_else(String::new, |time| format!(", complete up to {}", output::sanitize(time))),
+            self.file.as_ref().map_or_else(String::new, |file| format!(", to {file}"))
+        )
+    }
+}
+
 pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     if arguments.verify {
         return verify(&arguments.file, arguments.json, &arguments.endpoints).await;
@@ -128,6 +148,12 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     if to_stdout && arguments.json {
         return Err(CliError::Refused(
             "the export and the --json output cannot both go to stdout: specify a file".to_owned(),
+        ));
+    }
+    if to_stdout && Screen::stdout().is_terminal {
+        return Err(CliError::Refused(
+            "an export is binary, and stdout is a terminal: specify a file, or redirect the output"
+                .to_owned(),
         ));
     }
     let mut source = source::choose(&arguments.endpoints, &prefix).await?;
@@ -156,12 +182,10 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     let overwrite = true;
     target.commit(overwrite).map_err(|error| CliError::from_output_error(&error))?;
     summary.file = arguments.keep.map(|_| path.display().to_string());
-    if let Some(keep) = arguments.keep
-        && summary.warning.is_none()
-    {
+    if let Some(keep) = arguments.keep {
         retention::delete_old_exports(&arguments.file, &path, keep).map_err(|error| {
             CliError::Failed(format!(
-                "{} is complete, but older exports cannot be deleted: {error}",
+                "{} was written, but older exports cannot be deleted: {error}",
                 path.display()
             ))
         })?;
@@ -169,21 +193,7 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     if summary.keys == 0 {
         warn_about_unused_prefix(&prefix);
     }
-    let tokens = match summary.tokens {
-        0 => String::new(),
-        count => format!(" and {}", pluralize(count, "access token", "access tokens")),
-    };
-    let line = format!(
-        "exported {}{tokens}, {}, in {:.1} s{}{}",
-        pluralize(summary.keys, "key", "keys"),
-        format_bytes(summary.bytes),
-        summary.seconds,
-        summary
-            .complete_until
-            .as_ref()
-            .map_or_else(String::new, |time| format!(", complete up to {}", output::sanitize(time))),
-        summary.file.as_ref().map_or_else(String::new, |file| format!(", to {file}"))
-    );
+    let line = summary.render();
     if arguments.json {
         output::print_json(&summary)?;
     } else if to_stdout {
@@ -194,7 +204,7 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     }
     fail_if_incomplete(
         summary.warning,
-        if arguments.keep.is_some() { ", and no older one was deleted" } else { "" },
+        if arguments.keep.is_some() { ", and no complete one was deleted" } else { "" },
     )
 }
 
@@ -542,45 +552,49 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
     if directory == Path::new("-") {
         return Err(CliError::Refused("--dir cannot write to stdout (-): specify a directory".to_owned()));
     }
-    let source = ListingSource::choose(&arguments.endpoints, prefix).await?;
+    let mut source = ListingSource::choose(&arguments.endpoints, prefix).await?;
     create_private_directory(directory).map_err(write_error)?;
     let mut writer = DirectoryWriter { directory, written_inodes: HashSet::new() };
     let (mut summary, mut skipped, mut progress) =
         (DirectoryExportSummary::default(), Vec::new(), StatusLine::new(0, json));
     let listing = Listing { range: KeyRange::prefix(prefix), show: Show::Values, ..Listing::default() };
     let mut lacks_slash = false;
-    let mut rows = pin!(source.client().list_stream(&listing));
-    while let Some(row) = rows.next().await {
-        let row = row.map_err(|error| {
+    let mut remaining = Some(listing);
+    while let Some(listing) = remaining {
+        let page = source.read_page(&listing).await.map_err(|error| {
             let is_write = false;
             let (reason, files) = (explain::error_message(error, is_write), summary.files);
             CliError::Failed(format!("the export was interrupted after {files} files: {reason}"))
         })?;
-        // `Listed` holds one key with its metadata and value.
-        let Row::Item(Listed { key, value: Some(value), siblings, content_type, expires, .. }) = row else {
-            continue;
-        };
-        // A file has no TTL, so its import would block the lock for ever.
-        if expires.is_some() && has_lock_format(&value, content_type.as_deref()) {
-            summary.locked_keys.push(key.to_percent());
-            continue;
-        }
-        let name = key.as_bytes().get(prefix.len()..).unwrap_or_default();
-        lacks_slash |= name.starts_with(b"/") && !prefix.ends_with(b"/");
-        match writer.write(name, &value).map_err(write_error)? {
-            Ok(was_written) => {
-                summary.files += 1;
-                summary.unchanged += u64::from(!was_written);
-                summary.bytes += value.len() as u64;
-                summary.keys_with_siblings += u64::from(siblings > 1);
+        remaining = page.remaining;
+        for row in page.rows {
+            // `Listed` holds one key with its metadata and value.
+            let Row::Item(Listed { key, value: Some(value), siblings, content_type, expires, .. }) = row
+            else {
+                continue;
+            };
+            // A file has no TTL, so its import would block the lock for ever.
+            if expires.is_some() && has_lock_format(&value, content_type.as_deref()) {
+                summary.locked_keys.push(key.to_percent());
+                continue;
             }
-            Err(reason) => skipped.push(SkippedPath { path: key.to_percent().into(), reason }),
+            let name = key.as_bytes().get(prefix.len()..).unwrap_or_default();
+            lacks_slash |= name.starts_with(b"/") && !prefix.ends_with(b"/");
+            match writer.write(name, &value).map_err(write_error)? {
+                Ok(was_written) => {
+                    summary.files += 1;
+                    summary.unchanged += u64::from(!was_written);
+                    summary.bytes += value.len() as u64;
+                    summary.keys_with_siblings += u64::from(siblings > 1);
+                }
+                Err(reason) => skipped.push(SkippedPath { path: key.to_percent().into(), reason }),
+            }
+            let (files, bytes) = (summary.files, summary.bytes);
+            progress.update(files, || format!("{files} files, {}", format_bytes(bytes)));
         }
-        let (files, bytes) = (summary.files, summary.bytes);
-        progress.update(files, || format!("{files} files, {}", format_bytes(bytes)));
     }
     drop(progress);
-    let warning = source.warning().await?;
+    let warning = source.finish(arguments.delete).await?;
     if summary.files == 0 && skipped.is_empty() {
         warn_about_unused_prefix(prefix);
     }

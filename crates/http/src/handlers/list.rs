@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use api::history::{RangeDeleteOutcome, UndoMode};
 use api::{CountView, DeletedView, KeyRange, LastLine, ListView, Show};
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::handlers::forward::Forwarding;
 use crate::handlers::kv;
-use crate::headers::{CONTEXT, IMPORT};
+use crate::headers::{CONTEXT, IMPORT, TIME, timestamp_header};
 use crate::problem::{Problem, ProblemKind, redact_problem};
 use crate::request::accept::{self, with_vary_accept};
 use crate::request::extensions::{AdmittedRequest, ClientInfo};
@@ -58,8 +58,11 @@ pub(crate) async fn list<S: Service>(
     let (parts, _) = request.into_parts();
     let mut query = Query::parse(parts.uri.query(), &LIST_PARAMETERS)?;
     let range = parse_range(&mut query)?;
-    let as_of = app.follower_as_of().for_prefix(&app, &range.prefix);
-    Ok(as_of.add_to(with_vary_accept(list_range(&app, &parts, &access, range, query).await?)))
+    let now_ms = UNIX_EPOCH.elapsed().ok().and_then(|elapsed| elapsed.as_millis().try_into().ok());
+    let as_of = app.as_of().for_prefix(&app, &range.prefix);
+    let mut response = with_vary_accept(list_range(&app, &parts, &access, range, query).await?);
+    response.headers_mut().extend(timestamp_header(now_ms).map(|time| (TIME, time)));
+    Ok(as_of.add_to(response))
 }
 
 async fn list_range<S: Service>(
@@ -444,6 +447,7 @@ pub(crate) mod spec {
                            to continue. With `Accept: application/x-ndjson`, the response streams any \
                            number of keys, one per line, and the last line reports whether the listing is \
                            complete. With `?key=`, this is a GET of that key.";
+        let time = ("Mangrove-Time", "The node's current time, for comparison with `Mangrove-As-Of`.");
         OperationSpec::new("list", "List keys", description)
             .tag(tag::BULK)
             .parameters(params::range_params())
@@ -451,7 +455,7 @@ pub(crate) mod spec {
             .response(
                 StatusCode::OK,
                 "A page, a count, or a stream of rows.",
-                &[FOLLOWER_AS_OF, STALE],
+                &[AS_OF, time, STALE],
                 [json::<ListView>(), ndjson::<RowView, LastLine>()],
             )
             .problems(&[COMMON_PROBLEMS, &[BadLimit]])

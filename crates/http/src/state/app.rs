@@ -187,7 +187,7 @@ impl<S: Service> App<S> {
         AsOf { time: timestamp_header(self.service.majority_sync_time_ms()), is_stale: false }
     }
 
-    /// Like `as_of`, but only on a follower. A member sends the header only for an export and the read of a single key.
+    /// Like `as_of`, but only on a follower. A member sends the header only for an export, a listing and the read of a single key.
     pub fn follower_as_of(&self) -> AsOf {
         if self.service.is_follower() { self.as_of() } else { AsOf::default() }
     }

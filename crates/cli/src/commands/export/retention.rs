@@ -29,7 +29,10 @@ pub(super) async fn new_export_path(directory: &Path) -> Result<PathBuf, CliErro
     }
     for _ in 0..NAME_ATTEMPTS_MAX {
         let path = directory.join(Timestamp::now().strftime(NAME_FORMAT).to_string());
-        if path.symlink_metadata().is_err() {
+        if [&path, &path.with_extension(INCOMPLETE_EXTENSION)]
+            .iter()
+            .all(|path| path.symlink_metadata().is_err())
+        {
             return Ok(path);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -42,13 +45,13 @@ pub(super) async fn new_export_path(directory: &Path) -> Result<PathBuf, CliErro
 
 /// Deletes the oldest exports in `directory` until `keep` remain. `newest` is always kept, even if a wrong clock
 /// has given later names to other files. Files with other names are left alone, and so are the exports of other
-/// clusters, because a new cluster may not have their data yet. Incomplete exports do not count, and go once `keep` complete
-/// ones are newer.
+/// clusters, because a new cluster may not have their data yet. Incomplete exports are counted separately, and also go
+/// once `keep` complete ones are newer.
 pub(super) fn delete_old_exports(directory: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<()> {
     // The new name must be durable before the old files go.
     files::sync(directory)?;
     let cluster_of = |path: &Path| ExportFile::open(path).ok().map(|file| file.header.cluster);
-    let (cluster, mut others, mut incomplete) = (cluster_of(newest), Vec::new(), Vec::new());
+    let (cluster, mut complete, mut incomplete) = (cluster_of(newest), Vec::new(), Vec::new());
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if let Some((time, is_complete)) = parse_name(&entry.path())
@@ -56,17 +59,23 @@ pub(super) fn delete_old_exports(directory: &Path, newest: &Path, keep: NonZeroU
             && entry.path() != newest
             && cluster_of(&entry.path()).is_none_or(|other| Some(other) == cluster)
         {
-            let list = if is_complete { &mut others } else { &mut incomplete };
+            let list = if is_complete { &mut complete } else { &mut incomplete };
             list.push((time, entry.path()));
         }
     }
-    others.sort();
-    let Some(surplus) = (others.len() + 1).checked_sub(keep.get()) else { return Ok(()) };
-    let kept = others.split_off(surplus);
-    let oldest_kept =
-        kept.iter().map(|(time, _)| *time).chain(parse_name(newest).map(|(time, _)| time)).min();
-    incomplete.retain(|(time, _)| Some(*time) < oldest_kept);
-    others.iter().chain(&incomplete).try_for_each(|(_, path)| fs::remove_file(path))
+    let Some((newest_time, is_complete)) = parse_name(newest) else { return Ok(()) };
+    for list in [&mut complete, &mut incomplete] {
+        list.sort_by(|a, b| b.cmp(a));
+    }
+    let own_list = if is_complete { &mut complete } else { &mut incomplete };
+    own_list.insert(0, (newest_time, newest.to_owned()));
+    let mut surplus = incomplete.split_off(keep.get().min(incomplete.len()));
+    if is_complete && let Some((kept, older)) = complete.split_at_checked(keep.get()) {
+        let oldest_kept = kept.iter().map(|(time, _)| *time).min();
+        surplus.extend(incomplete.into_iter().filter(|(time, _)| Some(*time) < oldest_kept));
+        surplus.extend_from_slice(older);
+    }
+    surplus.iter().try_for_each(|(_, path)| fs::remove_file(path))
 }
 
 /// Returns the time in the name of an export, and whether it is complete.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::{Liveness, Warning, WarningType};
-use client::{Client, ClusterView, Export};
+use client::{Client, ClusterView, Export, KeyRange, Listing, ListingPage, Show};
 use command::error::CliError;
 use command::output::sanitize;
 use futures_util::TryStreamExt;
@@ -113,7 +113,7 @@ impl Source {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
             let export = self.remote.client.export(prefix).await?;
-            if complete_until_ms(&export) >= self.since_ms {
+            if parse_ms(export.complete_until.as_deref()) >= self.since_ms {
                 return Ok(export);
             }
             if Instant::now() >= deadline {
@@ -130,9 +130,14 @@ impl Source {
     }
 }
 
-/// Returns the node's current time and the time up to which it is complete, in Unix milliseconds by its clock. An export states
-/// both, so this requests one that has at most one key.
+/// Returns the node's current time and the time up to which it is complete, in Unix milliseconds by its clock.
 async fn read_times(client: &Client, prefix: &[u8]) -> Result<(u64, Option<u64>), CliError> {
+    if let Ok(page) = list_one_key(client, prefix).await
+        && let Some(now_ms) = parse_ms(page.served_at.as_deref())
+    {
+        return Ok((now_ms, parse_ms(page.complete_until.as_deref())));
+    }
+    // A node that is too stale for reads, or older than 0.15.0, states the times only in an export, which needs a free slot.
     let mut longest_prefix = prefix.to_vec();
     longest_prefix.resize(KEY_BYTES_MAX, b'~');
     let mut export = client.export(&longest_prefix).await?;
@@ -143,11 +148,16 @@ async fn read_times(client: &Client, prefix: &[u8]) -> Result<(u64, Option<u64>)
     let Ok(Some(ExportItem::Header(header))) = reader.read() else {
         return Err(CliError::Failed("the node's response is not an export".to_owned()));
     };
-    Ok((header.started_ms, complete_until_ms(&export)))
+    Ok((header.started_ms, parse_ms(export.complete_until.as_deref())))
 }
 
-fn complete_until_ms(export: &Export) -> Option<u64> {
-    export.complete_until.as_ref()?.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()
+async fn list_one_key(client: &Client, prefix: &[u8]) -> Result<ListingPage, client::Error> {
+    let range = KeyRange::prefix(prefix);
+    client.list_page(&Listing { range, show: Show::Keys, limit: Some(1), ..Listing::default() }).await
+}
+
+fn parse_ms(time: Option<&str>) -> Option<u64> {
+    time?.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()
 }
 
 /// Among the endpoints that hold `prefix`, returns the first that has all earlier writes, or else the best one.
@@ -171,43 +181,80 @@ pub(super) async fn choose(endpoints: &EndpointArgs, prefix: &[u8]) -> Result<So
     })
 }
 
-/// The node of an export to a directory, which needs only a listing.
-pub(super) enum ListingSource {
-    Inspected(Box<Source>),
-    /// A follower's open prefixes need no token. Without one, only its readiness says whether it is current.
-    Open(Client),
+/// Reads the pages of an export to a directory. Behind a load balancer, each may come from another node.
+pub(super) struct ListingSource {
+    client: Client,
+    /// Whether the command reads a follower's open prefix without a token, and so can see only the node's readiness.
+    is_open: bool,
+    warning: Option<String>,
+    /// The time up to which each page must be complete, in Unix milliseconds.
+    since_ms: Option<u64>,
+    /// Whether a page came from a member that is too old to state how current it is.
+    has_unchecked_page: bool,
 }
 
 impl ListingSource {
     pub async fn choose(endpoints: &EndpointArgs, prefix: &[u8]) -> Result<Self, CliError> {
         let error = match choose(endpoints, prefix).await {
-            Ok(source) => return Ok(Self::Inspected(Box::new(source))),
+            Ok(source) => {
+                return Ok(Self {
+                    warning: source.warning(),
+                    client: source.remote.client,
+                    is_open: false,
+                    since_ms: source.since_ms,
+                    has_unchecked_page: false,
+                });
+            }
             Err(error) => error,
         };
         let client = endpoints.connect()?.client;
         match client.cluster().await {
-            Err(client::Error::Problem(problem)) if problem.status == 401 => Ok(Self::Open(client)),
+            Err(client::Error::Problem(problem)) if problem.status == 401 => {
+                let since_ms = parse_ms(list_one_key(&client, prefix).await?.served_at.as_deref());
+                Ok(Self { client, is_open: true, warning: None, since_ms, has_unchecked_page: false })
+            }
             _ => Err(error),
         }
     }
 
-    pub fn client(&self) -> &Client {
-        match self {
-            Self::Inspected(source) => &source.remote.client,
-            Self::Open(client) => client,
+    /// Requests the first page of `listing` until a node that has all earlier writes serves it, or until there is a warning.
+    pub async fn read_page(&mut self, listing: &Listing) -> Result<ListingPage, client::Error> {
+        let (deadline, mut interval) = (Instant::now() + CATCH_UP_TIMEOUT, POLL_INTERVAL_MIN);
+        loop {
+            let page = self.client.list_page(listing).await?;
+            if self.warning.is_some() || parse_ms(page.complete_until.as_deref()) >= self.since_ms {
+                return Ok(page);
+            }
+            if page.served_at.is_none() && page.complete_until.is_none() {
+                self.has_unchecked_page = true;
+                return Ok(page);
+            }
+            if Instant::now() >= deadline || (self.is_open && !self.reports_no_problem().await?) {
+                self.warning = Some(Doubt::Stale.describe("the node"));
+                return Ok(page);
+            }
+            sleep(interval).await;
+            interval = (interval * 2).min(POLL_INTERVAL_MAX);
         }
     }
 
+    async fn reports_no_problem(&self) -> Result<bool, client::Error> {
+        let readiness = self.client.ready().await?;
+        Ok(readiness.ready && !warns(&readiness.warnings, &[CUT_OFF, STALE].concat()))
+    }
+
     /// Returns why the listing that has just ended may be incomplete. It can have missed the keys of damaged records.
-    pub async fn warning(&self) -> Result<Option<String>, CliError> {
-        let Self::Inspected(source) = self else {
-            let readiness = self.client().ready().await?;
-            let is_current = readiness.ready && !warns(&readiness.warnings, &[CUT_OFF, STALE].concat());
-            return Ok((!is_current).then(|| Doubt::Stale.describe("the node")));
+    pub async fn finish(self, deletes_files: bool) -> Result<Option<String>, CliError> {
+        let doubt = if self.is_open {
+            (!self.reports_no_problem().await?).then(|| Doubt::Stale.describe("the node"))
+        } else {
+            let view = self.client.cluster().await?;
+            let damage = Doubt::of(&view, is_catching_up(&view)).filter(|doubt| *doubt >= Doubt::DataLost);
+            damage.map(|doubt| doubt.describe(&view.node.name))
         };
-        let view = self.client().cluster().await?;
-        let damage = Doubt::of(&view, is_catching_up(&view)).filter(|doubt| *doubt >= Doubt::DataLost);
-        Ok(source.doubt.max(damage).map(|doubt| doubt.describe(&source.view.node.name)))
+        let upgrade_hint = (deletes_files && self.has_unchecked_page)
+            .then(|| "a node must be upgraded before it can confirm that a listing is complete".to_owned());
+        Ok(doubt.or(self.warning).or(upgrade_hint))
     }
 }
 
