@@ -192,6 +192,18 @@ fn every_pod_gets_the_labels_and_annotations() {
 
 #[test]
 #[ignore = "needs Helm; .ci/run chart runs it"]
+fn incomplete_export_is_not_retried() {
+    let manifest = Manifest::render("exports.keep=2");
+    let job = &manifest.all("CronJob")[0]["spec"]["jobTemplate"]["spec"];
+    let (rule, pod) = (&job["podFailurePolicy"]["rules"][0], &job["template"]["spec"]);
+    assert!(rule["action"] == "FailJob" && rule["onExitCodes"]["values"][0] == "3", "{rule}");
+    // Kubernetes rejects the policy otherwise.
+    assert_eq!(rule["onExitCodes"]["containerName"], pod["containers"][0]["name"]);
+    assert_eq!(pod["restartPolicy"], "Never");
+}
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
 fn only_helm_creates_the_generated_secret() {
     assert_eq!(
         Manifest::render("").all("Secret")[0]["metadata"]["annotations"],

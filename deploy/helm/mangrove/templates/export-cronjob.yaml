@@ -11,6 +11,14 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 3
+      # The exit code 3 means that an incomplete export was saved. A retry would only add another one.
+      podFailurePolicy:
+        rules:
+          - action: FailJob
+            onExitCodes:
+              containerName: export
+              operator: In
+              values: [3]
       # A Job that is stuck would otherwise block all later ones.
       activeDeadlineSeconds: 21600
       template:
