@@ -157,7 +157,7 @@ def test_waiter_whose_ticket_has_filled_the_quota_gets_the_lock(kv: Client, node
         wait_until(lambda: waiters(admin, key))
         (ticket,) = admin.list(f"{key}#")
         # One of the two values fits, with what a quota adds for a key.
-        node.run(f"mangrove quota set {key} {len(ticket.key) + len(ticket.value) + 90}B")
+        node.run(f"mangrove quota set {key} {len(ticket.key) + len(ticket.value) + 160}B")
     waiting.result().release()
 
 
