@@ -78,7 +78,7 @@ pub(crate) struct DevArgs {
     #[arg(long)]
     fresh: bool,
 
-    /// HTTP port of the first node. The nodes' HTTP ports are 10 apart. Each node gossips on its HTTP
+    /// HTTP port of the first node. The nodes' HTTP ports are 10 apart. Each member gossips on its HTTP
     /// port plus 1, and serves the Redis protocol on its HTTP port plus 2 if that port is free
     #[arg(long, value_name = "PORT", default_value_t = 7710, value_parser = clap::value_parser!(u16).range(1..))]
     http_base: u16,

@@ -23,7 +23,9 @@ const FILE_MODE: u32 = 0o600;
 /// The formats that `-o` selects in other tools.
 const OUTPUT_FORMATS: [&str; 5] = ["json", "yaml", "text", "table", "wide"];
 
-/// Read a value and write it to stdout, byte for byte
+/// Read a value and write it to stdout
+///
+/// A pipe or file gets its exact bytes, and a terminal gets escapes for control characters.
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
     /// The key, percent-encoded as in the output of mangrove list
