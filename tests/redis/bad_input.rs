@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::transactions::exec;
 use super::{metric, start_node};
 use crate::support::{RedisClient, WAIT_TIMEOUT, assert_fails, mangrove, run, wait_until};
 
@@ -46,6 +47,8 @@ fn invalid_commands_change_nothing() {
         ("HLEN hash", "1"),
         ("SREM full 0", "1"),
     ]);
+    client.expect(&[(&format!("WATCH {large_value}"), "REFUSED*")]);
+    assert!(exec(&mut client, &["SET a 1"]).ends_with("a refused WATCH."));
     assert!(client.call("SADD full a b").ends_with("(key 'full')"));
     assert!(client.call("RESTORE a 0 x").contains("docs/build/migration.md"));
     client
@@ -107,6 +110,10 @@ fn requests_and_replies_are_limited_in_size() {
         "{replies:?}"
     );
     holders[1].expect(&[("EXEC", "EXECABORT*")]);
+    // A command that finds no memory does not affect the connection's next transaction.
+    let large_write = format!("MSET{}", format!(" a {value}").repeat(31));
+    client.expect(&[(&large_write, "UNAVAILABLE this node is at capacity*")]);
+    assert_eq!(exec(&mut client, &["GET a"]), "[nil]");
     client.expect(&[("KEYS *", "[large]")]);
 }
 

@@ -12,7 +12,7 @@ use super::transactions::exec;
 use super::{add_follower, add_redis_ports, start_node, wait_for_reply};
 use crate::support::{Cluster, RedisClient, RedisReply, build_fault_shim};
 
-const TOO_LATE: &str = "UNAVAILABLE an earlier command of this pipeline has taken too long*";
+const TOO_LATE: &str = "UNAVAILABLE an earlier command of this pipeline has taken too long";
 
 /// Starts a member with the normal timeouts, whose disk hangs once the returned file exists.
 pub fn start_with_faulty_disk() -> (Cluster, SocketAddr, PathBuf) {
@@ -56,7 +56,7 @@ fn unrepeatable_writes_end_while_the_disk_hangs() {
 }
 
 #[test]
-fn pipeline_starts_no_unrepeatable_write_after_a_slow_one() {
+fn pipeline_starts_only_repeatable_writes_after_a_slow_one() {
     let (mut cluster, member, _) = start_node(&["--followers-max", "1"]);
     // With such rare heartbeats, the follower still trusts its link when the member has stopped.
     let address = add_follower(&mut cluster, &[0], &["--follow-heartbeat", "60s"]);
@@ -67,12 +67,15 @@ fn pipeline_starts_no_unrepeatable_write_after_a_slow_one() {
     let mut client = RedisClient::connect(address);
     wait_for_reply(&mut client, "SET a 1", "OK");
     cluster.nodes[0].pause();
-    client.expect_in_pipeline(&[
-        ("GETSET b 1", "OUTCOMEUNKNOWN*"),
-        ("SET a 2", TOO_LATE),
-        ("INCR n", TOO_LATE),
-    ]);
+    client.send_bytes("GETSET b 1\r\nSET c 1\r\nINCR n\r\nSET d 1\r\n");
+    assert!(client.read_text().starts_with("OUTCOMEUNKNOWN"));
     cluster.nodes[0].resume();
+    let [before, increment, after] = [(); 3].map(|()| client.read_text());
+    assert!(increment.starts_with(TOO_LATE), "{increment}");
+    for reply in [before, after] {
+        // A busy machine can miss the deadline.
+        assert!(reply == "OK" || reply.starts_with("OUTCOMEUNKNOWN"), "{reply}");
+    }
     wait_for_reply(&mut client, "SET a 3 XX", "OK");
     RedisClient::connect(member).expect(&[("MGET a n", "[3, nil]")]);
 }

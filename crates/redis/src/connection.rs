@@ -222,6 +222,12 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
                 Err(error) => self.session.handle_protocol_error(error).await,
             }
         }
+        if self.session.output.retry_guard.has_late_replies() {
+            // The deferred writes would otherwise share the deadline of these replies.
+            self.session.output.acknowledge().await;
+            // The next attempt to send reports a failure.
+            let _ = poll_fn(|context| self.poll_send(context)).now_or_never();
+        }
         self.session.run_deferred().await;
         self.charge_input();
         self.session.output.acknowledge().await;

@@ -29,9 +29,17 @@ pub struct Limits {
     pub request_bytes_max: usize,
 }
 
-/// The reason why a well-formed request was skipped.
+/// A well-formed request that was skipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Skipped {
+pub struct Skipped {
+    pub reason: SkipReason,
+    /// Whether the command was `WATCH`, whose failure must abort the next transaction.
+    pub is_watch: bool,
+}
+
+/// The reason why a request was skipped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SkipReason {
     ArgumentTooLong,
     RequestTooLong,
     /// The caller used [`Parser::skip_request`].
@@ -137,12 +145,14 @@ impl Parser {
     /// Frees the arguments of the current request, and skips its remainder, unless it is very small.
     pub fn skip_request(&mut self) {
         if self.state != State::RequestLine && self.request_bytes > SMALL_REQUEST_BYTES_MAX {
-            self.skip(Skipped::OutOfMemory);
+            self.skip(SkipReason::OutOfMemory);
         }
     }
 
-    fn skip(&mut self, reason: Skipped) {
-        self.skipped.get_or_insert(reason);
+    fn skip(&mut self, reason: SkipReason) {
+        // A request is skipped before the end of its name only if that name is longer than any command's.
+        let is_watch = self.arguments.first().is_some_and(|name| name.eq_ignore_ascii_case(b"watch"));
+        self.skipped.get_or_insert(Skipped { reason, is_watch });
         (self.argument, self.arguments, self.request_bytes) = (Vec::new(), Vec::new(), 0);
     }
 
@@ -209,9 +219,9 @@ impl Parser {
     fn begin_argument(&mut self, length: usize, limits: Limits) {
         self.state = State::Argument(length);
         if length > limits.argument_bytes_max {
-            self.skip(Skipped::ArgumentTooLong);
+            self.skip(SkipReason::ArgumentTooLong);
         } else if self.request_bytes + ARGUMENT_OVERHEAD_BYTES + length > limits.request_bytes_max {
-            self.skip(Skipped::RequestTooLong);
+            self.skip(SkipReason::RequestTooLong);
         } else if self.skipped.is_none() {
             self.request_bytes += ARGUMENT_OVERHEAD_BYTES;
         }
@@ -337,7 +347,9 @@ mod tests {
             parser.parse(&mut end, LIMITS).unwrap().unwrap()
         };
         assert_eq!(parse_without_memory(b"*1\r\n$4\r\nEX", b"EC\r\n"), request(&["EXEC"]));
-        assert_eq!(parse_without_memory(b"*2\r\n$3\r\nGET\r\n$2\r\nk", b"1\r\n"), Err(Skipped::OutOfMemory));
+        let skipped = |is_watch| Err(Skipped { reason: SkipReason::OutOfMemory, is_watch });
+        assert_eq!(parse_without_memory(b"*2\r\n$3\r\nGET\r\n$2\r\nk", b"1\r\n"), skipped(false));
+        assert_eq!(parse_without_memory(b"*2\r\n$5\r\nWATCH\r\n$2\r\nk", b"1\r\n"), skipped(true));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //!
 //! - From the first unrepeatable write on, each step has a deadline, and no reply is `LOADING`.
 //! - After a slow step or a `LOADING`, the client may be repeating the pipeline already, so no unrepeatable write starts.
+//!   Other writes still run, because a bulk load or a shared connection may not pause for a long time.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -52,7 +53,7 @@ pub(crate) struct RetryGuard {
     /// Since when the client has waited for the replies that have not been sent.
     unsent_since: Option<Instant>,
     has_late_replies: bool,
-    /// The error for the steps that may no longer start.
+    /// The error for the steps with an unrepeatable write, once they may no longer start.
     refusal: Option<CommandError>,
 }
 
@@ -79,6 +80,11 @@ impl RetryGuard {
         self.timeout
     }
 
+    /// Returns whether such a write would be refused. It then needs a step of its own, or other writes would fail with it.
+    pub fn refuses(&self, is_unrepeatable: bool) -> bool {
+        is_unrepeatable && self.refusal.is_some()
+    }
+
     /// Returns the step's deadline, or the error with which it must not start.
     pub fn begin_step(&mut self, is_unrepeatable: bool, w: HowMany) -> Result<Option<Instant>, CommandError> {
         (self.timeout, self.step_started_at) = (self.node_timeout.get(), Instant::now());
@@ -86,10 +92,10 @@ impl RetryGuard {
             return Ok(None);
         }
         self.record_wait(self.unsent_since.unwrap_or(self.step_started_at));
-        if let Some(error) = &self.refusal {
-            return Err(error.clone());
-        }
         if is_unrepeatable {
+            if let Some(error) = &self.refusal {
+                return Err(error.clone());
+            }
             self.unrepeatable_step = Some(w);
         }
         Ok(Some(self.step_deadline()))
@@ -110,10 +116,9 @@ impl RetryGuard {
         self.has_late_replies = now - *self.unsent_since.get_or_insert(started_at) >= self.timeout / 4;
     }
 
-    /// Returns whether the replies so far should be sent, so that the client sees progress. The rest of a pipeline that
-    /// is being refused takes no time.
+    /// Returns whether the replies so far should be sent, so that the client sees progress.
     pub fn has_late_replies(&self) -> bool {
-        self.has_late_replies && !(self.has_unrepeatable_write && self.refusal.is_some())
+        self.has_late_replies
     }
 
     /// The margin lets a decision end with its own error, which may say that nothing was stored.

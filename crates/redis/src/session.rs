@@ -36,8 +36,9 @@ use crate::keyspace::Keyspace;
 use crate::memory::MemoryCharge;
 use crate::notifications::Subscriptions;
 use crate::output::Output;
-use crate::parser::{ARGUMENT_OVERHEAD_BYTES, Limits, ProtocolError, Request, Skipped};
+use crate::parser::{ARGUMENT_OVERHEAD_BYTES, Limits, ProtocolError, Request, SkipReason};
 use crate::reply::{Protocol, Reply};
+use crate::retries::is_unrepeatable;
 use crate::write_group::WriteGroup;
 use crate::{Server, server_info};
 
@@ -254,8 +255,7 @@ impl<S: Service> Session<S> {
             request.iter().flatten().next().is_some_and(|first| first.eq_ignore_ascii_case(name))
         };
         let is_exec = is_named(b"exec");
-        // The name of a skipped request is unknown.
-        let may_be_watch = is_named(b"watch") || matches!(request, Err(Skipped::OutOfMemory));
+        let is_watch = is_named(b"watch") || request.as_ref().is_err_and(|skipped| skipped.is_watch);
         let admitted = match self.admit(request) {
             Ok((spec, arguments)) if self.lacks_zero_prefix(spec, &arguments) => {
                 Box::pin(self.wait_for_zero_prefix()).await.map(|()| (spec, arguments))
@@ -310,7 +310,7 @@ impl<S: Service> Session<S> {
                 Err(error)
             }
         };
-        if may_be_watch && result.is_err() {
+        if is_watch && result.is_err() {
             self.watch = Some(Watch::Refused);
         }
         if let Err(CommandError {
@@ -328,11 +328,15 @@ impl<S: Service> Session<S> {
 
     async fn defer(&mut self, command: KeyCommand, request_bytes: usize) {
         self.read_group = None;
+        let is_unrepeatable = is_unrepeatable(&command.operation);
         // A group has one deadline, so it must not need several decisions in sequence.
-        if self.uses_majority() && !self.write_group.shares_round_trips_with(&command) {
+        if (self.uses_majority() && !self.write_group.shares_round_trips_with(&command))
+            || self.output.retry_guard.refuses(is_unrepeatable)
+        {
             self.run_deferred().await;
         }
-        if !self.write_group.push(command, request_bytes) {
+        if !self.write_group.push(command, request_bytes) || self.output.retry_guard.refuses(is_unrepeatable)
+        {
             self.run_deferred().await;
         }
     }
@@ -367,7 +371,7 @@ impl<S: Service> Session<S> {
 
     /// Looks up a command, and checks that it may run in the connection's state.
     fn admit(&self, request: Request) -> Result<(&'static CommandSpec, Vec<Bytes>), CommandError> {
-        let arguments = request.map_err(|skipped| self.skipped_error(skipped))?;
+        let arguments = request.map_err(|skipped| self.skipped_error(skipped.reason))?;
         let (index, spec) = commands::look_up(&arguments)?;
         self.server.options.metrics.record_command(index);
         if self.transaction.is_some() && spec.has(Flag::NoMulti) {
@@ -399,15 +403,15 @@ impl<S: Service> Session<S> {
         self.output.protocol == Protocol::Resp2 && self.is_subscribed()
     }
 
-    fn skipped_error(&self, skipped: Skipped) -> CommandError {
-        match (&self.access, skipped) {
+    fn skipped_error(&self, reason: SkipReason) -> CommandError {
+        match (&self.access, reason) {
             (Err(error), _) => error.clone(),
-            (_, Skipped::ArgumentTooLong) => {
+            (_, SkipReason::ArgumentTooLong) => {
                 ServiceError::ValueTooLarge { limit_bytes: self.server.service.limits().value_bytes_max }
                     .into()
             }
-            (_, Skipped::RequestTooLong) => request_too_long(),
-            (_, Skipped::OutOfMemory) => self.input_shortage.clone().into(),
+            (_, SkipReason::RequestTooLong) => request_too_long(),
+            (_, SkipReason::OutOfMemory) => self.input_shortage.clone().into(),
         }
     }
 

@@ -15,7 +15,7 @@ use crate::commands::{self, Command, SessionCommand};
 use crate::error::{CommandError, ErrorPrefix};
 use crate::forwarding::wire::{self, Mode, PIPELINE_BYTES_MAX, PIPELINE_COMMANDS_MAX, WriteReport};
 use crate::output::Output;
-use crate::parser::{Parser, Request, Skipped};
+use crate::parser::{Parser, Request, SkipReason, Skipped};
 use crate::reply::{Protocol, Reply};
 use crate::{Options, Server};
 
@@ -147,7 +147,8 @@ impl<S: Service> Session<S> {
         } else {
             for request in requests {
                 // Nothing is sent before the end, so a full output must stop growing.
-                let request = if self.output.is_full() { Err(Skipped::OutOfMemory) } else { request };
+                let skipped = Skipped { reason: SkipReason::OutOfMemory, is_watch: false };
+                let request = if self.output.is_full() { Err(skipped) } else { request };
                 self.handle(request).await;
             }
             self.run_deferred().await;

@@ -73,7 +73,7 @@ impl<S: Service> Session<S> {
             return Err(CommandError::new("this command cannot be forwarded"));
         };
         command.check_access(self.access.as_ref().map_err(Clone::clone)?)?;
-        if self.would_miss_deadline(&command) {
+        if self.would_miss_deadline(&command) || self.output.retry_guard.refuses(command.is_unrepeatable()) {
             self.forward_deferred().await;
         }
         // A command that returns a value ends its pipeline, which keeps the response small. So does a flush, because the
@@ -105,6 +105,7 @@ impl<S: Service> Session<S> {
         queue.commands.push(arguments);
         queue.count(&command);
         ends_pipeline |= queue.atomic_count >= ATOMIC_COMMANDS_MAX;
+        ends_pipeline |= self.output.retry_guard.refuses(queue.is_unrepeatable);
         if ends_pipeline || queue.commands.len() >= PIPELINE_COMMANDS_MAX || queue.bytes >= PIPELINE_BYTES_MAX
         {
             self.forward_deferred().await;
