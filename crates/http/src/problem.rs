@@ -589,13 +589,14 @@ pub(crate) fn redact_problem(mut problem: Problem, is_admin: bool) -> Problem {
 
 /// Returns the 401 problem for a missing or invalid access token.
 pub(crate) fn unauthorized(reason: &str) -> Problem {
-    let detail = format!(
-        "{reason}. This node needs an access token: send 'Authorization: Bearer TOKEN', or set \
-         MANGROVE_TOKEN for the command line. `mangrove token operator SECRET-FILE` prints the built-in \
-         admin token, which only members accept, and `mangrove token new` creates more."
-    );
+    let detail = format!("{reason}. {UNAUTHORIZED_ADVICE}");
     Problem::new(ProblemKind::Unauthorized, detail).with_header(header::WWW_AUTHENTICATE, CHALLENGE)
 }
+
+/// The text that follows the reason in the detail of [`unauthorized`].
+pub(crate) const UNAUTHORIZED_ADVICE: &str = "This node needs an access token: send 'Authorization: Bearer TOKEN', or set \
+    MANGROVE_TOKEN for the command line. `mangrove token operator SECRET-FILE` prints the built-in \
+    admin token, which only members accept, and `mangrove token new` creates more.";
 
 /// Returns the 412 problem for a write whose precondition failed. The response headers describe the key's
 /// current state.

@@ -263,7 +263,8 @@ async function signIn(token) {
     const response = await send(location.href, {}, token);
     if (response.status === 401) {
       forgetToken();
-      return showSignInForm("This access token is not valid for this cluster, or it was revoked.");
+      const form = parseHtml(await response.text()).querySelector("#sign-in");
+      return showSignInForm(form?.dataset.reason ?? "The access token was refused.");
     }
     saveToken(token);
     if (response.headers.get("Content-Type") === "application/problem+json") return showSignInForm((await response.json()).detail);
