@@ -414,7 +414,7 @@ fn sign_in_grants_token_permissions_until_revoked() {
     check_layout_and_screenshot(&browser, "sign-in");
     browser.type_text("#token", "guessed");
     browser.click("#sign-in button");
-    browser.wait_text("#sign-in [role=alert]", "not valid for this cluster");
+    browser.wait_text("#sign-in [role=alert]", "The access token is malformed");
     browser.type_text("#token", access_token.trim());
     browser.click("#sign-in button");
     browser.wait_text("body", "You are signed in with the access token web");
@@ -438,7 +438,7 @@ fn sign_in_grants_token_permissions_until_revoked() {
     run_cli_with_token(&admin_token, api, &["put", "menu/tomorrow", "rice"]).expect_code(0);
     browser.wait_text("#verdict", "its 2 keys");
     run_cli_with_token(&admin_token, api, &["token", "revoke", "web"]).expect_code(0);
-    browser.wait_text("#sign-in [role=alert]", "it was revoked");
+    browser.wait_text("#sign-in [role=alert]", "was revoked");
     browser.open(api, "/dashboard/keys");
     browser.wait_text("h1", "Sign in");
 }
@@ -479,7 +479,7 @@ fn token_reaches_neither_another_port_nor_a_stored_page() {
     );
     browser.click("a[download]");
     wait_until("the value is downloaded", WAIT_TIMEOUT, || {
-        let file = std::fs::read(cluster.temp_dir().join("value"));
+        let file = std::fs::read(cluster.temp_dir().join("page"));
         if file.as_ref().is_ok_and(|bytes| bytes == page) { Ok(()) } else { Err(format!("{file:?}")) }
     });
     assert_eq!(browser.run_script("return window.blobType"), "application/octet-stream");

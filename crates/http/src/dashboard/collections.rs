@@ -72,7 +72,7 @@ fn render_field_value(name: &[u8], content: &Content, download_key: Option<&Key>
             small {
                 (format_bytes(size as u64))
                 @if let Some(key) = download_key {
-                    " " a href={ "/v1/kv?key=" (key.to_percent()) "&field=" (percent_encode(name)) } download="value" { "Download" }
+                    " " a href={ "/v1/kv?key=" (key.to_percent()) "&field=" (percent_encode(name)) } download=(display_name(name)) { "Download" }
                 }
             }
         }

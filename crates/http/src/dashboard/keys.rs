@@ -89,7 +89,7 @@ fn render_breadcrumbs(prefix: &[u8]) -> Html {
     }
 }
 
-/// Returns the last segment of a directory prefix, including its trailing slash.
+/// Returns the last segment of a key or a directory prefix, including any trailing slash.
 fn last_segment(directory: &[u8]) -> String {
     let trimmed = directory.strip_suffix(b"/").unwrap_or(directory);
     let start = trimmed.iter().rposition(|byte| *byte == b'/').map_or(0, |index| index + 1);
@@ -225,7 +225,7 @@ fn render_sibling(sibling: &SiblingData, key: &Key, now_ms: u64, is_winner: bool
                 (time_ago(sibling.dot.hlc.millis(), now_ms))
                 @if let Some(expires_ms) = sibling.expires_ms { ", expires " (utc_time(expires_ms, now_ms)) }
                 "."
-                @if is_winner { " " a href={ "/v1/kv?key=" (key.to_percent()) } download="value" { "Download" } }
+                @if is_winner { " " a href={ "/v1/kv?key=" (key.to_percent()) } download=(last_segment(key.as_bytes())) { "Download" } }
             }
             @if text.is_some() { button.use type="button" data-script hidden { "Edit this value" } }
         }
