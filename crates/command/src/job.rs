@@ -17,6 +17,7 @@ mod signals;
 mod stand_in;
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus};
@@ -177,6 +178,11 @@ pub async fn supervise_command(caller: Caller, arguments: Vec<OsString>) -> Resu
         () = caller.wait_until_gone() => job.kill().await,
     };
     exit_with(exit_code(status))
+}
+
+/// Returns whether this process has a controlling terminal.
+pub fn has_terminal() -> bool {
+    File::open("/dev/tty").is_ok()
 }
 
 /// Returns the command for a program and its arguments.

@@ -4,7 +4,6 @@
 //! process has ended, even if the process that the user has started is killed.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::mem::discriminant;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
@@ -87,8 +86,7 @@ pub(crate) async fn supervise(caller: Caller, arguments: LockArgs) -> Result<(),
     let mut signals = Signals::listen()?;
     let lock = acquire(&remote.client, &key, options, &caller, &mut signals).await?;
     command.env("MANGROVE_FENCE", lock.fence().to_string());
-    let has_terminal = File::open("/dev/tty").is_ok();
-    let result = match Job::start(&mut command, &caller, signals, has_terminal) {
+    let result = match Job::start(&mut command, &caller, signals, job::has_terminal()) {
         Ok(job) => Ok(run_job(job, &lock, arguments.ttl, &caller).await),
         Err(error) => Err(error),
     };

@@ -7,7 +7,7 @@ use futures_util::stream::{BoxStream, SelectAll, poll_fn};
 use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{processes, setup_error};
+use super::{has_terminal, processes, setup_error};
 use crate::error::CliError;
 
 const FORWARDED: [Signal; 6] =
@@ -30,7 +30,11 @@ pub(super) fn resist_job_control() -> Result<(), CliError> {
 /// inheriting that setting.
 fn without_ignored(signals: impl IntoIterator<Item = Signal>) -> impl Iterator<Item = Signal> {
     let ignored = processes::ignored_signals();
-    signals.into_iter().filter(move |signal| ignored & (1 << (signal.as_raw() - 1)) == 0)
+    signals.into_iter().filter(move |signal| {
+        // A script ignores these in its background commands only to shield them from the terminal, and may still send them.
+        let is_for_terminal = matches!(*signal, Signal::INT | Signal::QUIT);
+        ignored & (1 << (signal.as_raw() - 1)) == 0 || (is_for_terminal && !has_terminal())
+    })
 }
 
 /// The signals that a supervisor has received since its call of [`Signals::listen`].
