@@ -589,8 +589,9 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
                 }
                 Err(reason) => skipped.push(SkippedPath { path: key.to_percent().into(), reason }),
             }
-            let (files, bytes) = (summary.files, summary.bytes);
-            progress.update(files, || format!("{files} files, {}", format_bytes(bytes)));
+            progress.update(summary.files, || {
+                format!("{} files, {}", summary.files, format_bytes(summary.bytes))
+            });
         }
     }
     drop(progress);

@@ -46,7 +46,8 @@ pub(crate) fn fail_if_possible_locks(count: u64) -> Result<(), CliError> {
 pub(crate) async fn find_locks(client: &Client, keys: &[Key]) -> Option<HashMap<Key, &'static str>> {
     let mut locks = HashMap::new();
     for keys in keys.chunks(REQUEST_KEYS_MAX) {
-        let (entry, mut body) = (foreign_entry(Vec::new()), Vec::new());
+        let entry = foreign_entry(Vec::new());
+        let mut body = Vec::new();
         let mut writer = ExportWriter::start(&foreign_header(), &mut body);
         keys.iter().for_each(|key| writer.write_entry(key, &entry, &[0; 16], &mut body));
         writer.finish(&[0; 16], &[], &mut body);

@@ -180,7 +180,8 @@ pub(super) fn foreign_header() -> ExportHeader {
 
 /// Returns an entry whose value is older than any real write.
 pub(super) fn foreign_entry(value: Vec<u8>) -> Entry {
-    let (dot, mut entry) = (Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) }, Entry::default());
+    let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
+    let mut entry = Entry::default();
     entry.insert(Sibling::new(dot, value.into(), None, Expiry::NEVER));
     entry
 }

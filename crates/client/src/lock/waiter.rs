@@ -152,7 +152,7 @@ impl<'a> Waiter<'a> {
     }
 
     async fn attempt(&mut self) -> Result<Grant, LockError> {
-        let queue = self.queue.as_ref().filter(|_| !self.is_first);
+        let queue = if self.is_first { None } else { self.queue.as_ref() };
         let result = self.lease.acquire(queue.map(|queue| queue.prefix.as_slice())).await;
         if let Err(held @ LockError::Held { .. }) = &result {
             self.held = held.clone();

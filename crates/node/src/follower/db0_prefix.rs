@@ -78,7 +78,9 @@ async fn learn(data_dir: Option<PathBuf>, dialer: Arc<Dialer>, state: Arc<Follow
         let Source { cluster, link_number } = *source.borrow_and_update();
         let is_known = publish(&state, known.as_ref());
         let mut pause = REFRESH_INTERVAL;
-        if let Some(cluster) = cluster.filter(|_| link_number.is_some() || !is_known) {
+        if let Some(cluster) = cluster
+            && (link_number.is_some() || !is_known)
+        {
             // A seed that is down must not delay the first answer. Later requests can take their time.
             let concurrency = if is_known { 1 } else { CONCURRENT_REQUESTS_MAX };
             if let Some(answer) = ask_seeds(&dialer, cluster, concurrency).await {
@@ -136,7 +138,10 @@ async fn ask(dialer: &Dialer, url: String, cluster: ClusterId) -> Option<Cluster
 async fn load(data_dir: Option<PathBuf>) -> Option<ClusterPrefix> {
     let path = data_dir?.join(FILE);
     let contents = spawn_blocking(move || small_file::load(&path)).await.ok()?.ok()??;
-    serde_json::from_slice(&contents.bytes).ok().filter(|_| contents.version == FILE_VERSION)
+    if contents.version != FILE_VERSION {
+        return None;
+    }
+    serde_json::from_slice(&contents.bytes).ok()
 }
 
 async fn save(data_dir: Option<PathBuf>, prefix: &ClusterPrefix) -> io::Result<()> {

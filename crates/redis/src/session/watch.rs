@@ -39,9 +39,10 @@ impl<S: Service> Session<S> {
     /// Returns the owner and the version of a lock, or `None` if the key has no string with a TTL.
     async fn read_lock(&mut self, key: Key) -> Result<Option<(Bytes, Hash)>, CommandError> {
         let outcome = self.keyspace()?.apply(key, Action::Read.into()).await?;
-        let Some(value) = outcome.previous.filter(|_| outcome.previous_ttl.is_some()) else {
+        if outcome.previous_ttl.is_none() {
             return Ok(None);
-        };
+        }
+        let Some(value) = outcome.previous else { return Ok(None) };
         let Contents::Plain { bytes, .. } = value.contents else { return Ok(None) };
         Ok(Some((bytes, value.hash)))
     }

@@ -51,7 +51,9 @@ pub(super) fn delete_old_exports(directory: &Path, newest: &Path, keep: NonZeroU
     // The new name must be durable before the old files go.
     files::sync(directory)?;
     let cluster_of = |path: &Path| ExportFile::open(path).ok().map(|file| file.header.cluster);
-    let (cluster, mut complete, mut incomplete) = (cluster_of(newest), Vec::new(), Vec::new());
+    let cluster = cluster_of(newest);
+    let mut complete = Vec::new();
+    let mut incomplete = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if let Some((time, is_complete)) = parse_name(&entry.path())

@@ -79,7 +79,8 @@ impl Source {
         }
         let (started_ms, _) = read_times(&self.remote.client, prefix).await?;
         self.start_repairs().await;
-        let (deadline, mut interval) = (Instant::now() + CATCH_UP_TIMEOUT, POLL_INTERVAL_MIN);
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let mut interval = POLL_INTERVAL_MIN;
         while self.doubt.is_none() {
             sleep(interval).await;
             interval = (interval * 2).min(POLL_INTERVAL_MAX);
@@ -219,7 +220,8 @@ impl ListingSource {
 
     /// Requests the first page of `listing` until a node that has all earlier writes serves it, or until there is a warning.
     pub async fn read_page(&mut self, listing: &Listing) -> Result<ListingPage, client::Error> {
-        let (deadline, mut interval) = (Instant::now() + CATCH_UP_TIMEOUT, POLL_INTERVAL_MIN);
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let mut interval = POLL_INTERVAL_MIN;
         loop {
             let page = self.client.list_page(listing).await?;
             if self.warning.is_some() || parse_ms(page.complete_until.as_deref()) >= self.since_ms {

@@ -126,7 +126,7 @@ async fn recover_key(
             let recovered = with_coordinator(serving_member, |coordinator| coordinator.with_editor(recover))?;
             (report.values, report.ttl) = (recovered.outcomes, recovered.ttl_outcome);
             report.removed = recovered.removed_count as u64;
-            Ok(recovered.entry.filter(|_| !is_dry_run && verdict == LockVerdict::Write))
+            Ok(if !is_dry_run && verdict == LockVerdict::Write { recovered.entry } else { None })
         };
         match member.replica.blocking_limiter.run_write(|| member.replica.store.update(key, update)).await {
             Ok(updated) => {
