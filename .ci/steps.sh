@@ -13,7 +13,7 @@ other_steps=(image search benchmarks)
 background_steps=(clippy doc)
 
 # The steps `upgrade` and `kubernetes` upgrade a cluster from this commit.
-previous_release=606bddb
+previous_release=18c883f
 
 export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}" INSTA_UPDATE=no
 

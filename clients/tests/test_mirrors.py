@@ -13,7 +13,7 @@ import pytest
 import mangrove
 from javascript import fail
 from mangrove import Client
-from servers import WAIT_TIMEOUT, Balancer, Cluster, Connect, Mock, problem, wait_until
+from servers import WAIT_TIMEOUT, Balancer, Cluster, Connect, Mock, wait_until
 from test_responses import RESET, STREAM, delete, put, synced
 
 
@@ -36,12 +36,12 @@ def test_on_change_reports_each_later_change_once(connect: Connect, mock: Mock) 
         assert changes.next() == ("last", "v")
 
 
-def test_mirror_asks_each_node_to_omit_renewals_and_accepts_one_that_cannot(connect: Connect, mock: Mock) -> None:
-    mock.send(problem(400, "unknown-parameter"), None, STREAM, RESET, put("a"), synced("1"))
+def test_mirror_asks_each_node_to_omit_renewals(connect: Connect, mock: Mock) -> None:
+    mock.send(STREAM, RESET, put("a"), synced("1"))
     with connect(endpoints=mock.url).mirror("") as mirror:
         mock.send(None, STREAM, put("b"))
         wait_until(lambda: mirror.snapshot() == {"a": "v", "b": "v"})
-    assert ["renewals=false" in request.path for request in mock.requests] == [True, False, True]
+    assert ["renewals=false" in request.path for request in mock.requests] == [True, True]
 
 
 def test_renewed_key_stays_in_a_mirror_until_it_expires(kv: Client, key: str) -> None:

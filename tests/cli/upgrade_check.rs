@@ -73,11 +73,11 @@ fn upgrade_check_fails_for_members_and_followers_that_this_version_refuses() {
             let url = report_version(api, path, version);
             run(mangrove().args(["upgrade-check", "--endpoint", &url]), WAIT_TIMEOUT)
         };
-        check("0.13.0").expect_code(0);
+        check("0.14.1").expect_code(0);
         assert_fails(
-            check("0.9.1"),
+            check("0.13.0"),
             1,
-            &format!("{node} runs a version before 0.13: upgrade it to 0.13 first"),
+            &format!("{node} runs a version before 0.14: upgrade it to 0.14 first"),
         );
     }
 }

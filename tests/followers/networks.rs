@@ -220,5 +220,5 @@ fn follower_before_the_oldest_supported_version_is_refused_with_the_remedy() {
     ];
     let response = cluster.api(0).send(Method::GET, "/v1/follow", &headers, "").unwrap();
     assert_eq!(response.status, 503);
-    assert!(response.text().contains("upgrade it to 0.13 first"), "{}", response.text());
+    assert!(response.text().contains("upgrade it to 0.14 first"), "{}", response.text());
 }

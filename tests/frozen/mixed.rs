@@ -61,14 +61,10 @@ fn rolling_upgrade_from_earlier_version() {
             let key = format!("all/{round}/{index}");
             run_cli(api, &["put", &key, "by all", "--w", "all"]).expect_code(0);
             assert_eq!(run_cli(api, &["get", &key, "--r", "all"]).expect_code(0).stdout_text(), "by all");
-            // Only a majority of upgraded members can decide a condition.
-            let is_decided =
-                create(api, &format!("new/{round}/{index}"), "v").header("mangrove-fence").is_some();
-            assert_eq!(is_decided, index < round && round >= 2, "n{} in round {round}", index + 1);
+            let created = create(api, &format!("new/{round}/{index}"), "v");
+            assert!(created.header("mangrove-fence").is_some(), "n{} in round {round}", index + 1);
         }
         cluster.wait_in_sync(Timestamp::now());
-        let status = run_cli(cluster.api(0), &["status"]).stdout_text().to_string();
-        assert_eq!(status.contains("can have two winners until"), round < 3, "{status}");
     }
     // A node of either version can join the cluster.
     cluster.add_node("n4", FAST_REPAIR).start_and_wait();
@@ -95,6 +91,8 @@ fn rolling_upgrade_and_downgrade_under_load_lose_no_write() {
         node.is_founder = false;
     }
     cluster.start_all();
+    // `upgrade-check` allows the first restart only once the members of a new cluster are in sync.
+    cluster.wait_in_sync(Timestamp::now());
     let mut count = 0;
     for program in &programs {
         for index in 0..3 {
@@ -132,24 +130,6 @@ fn rolling_upgrade_and_downgrade_under_load_lose_no_write() {
 
 #[test]
 #[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
-fn minority_with_an_earlier_member_refuses_conditions() {
-    let mut cluster = Cluster::new_for_faults(4, FAST_REPAIR);
-    let command = command_with_binary(&old_binary(), &cluster.nodes[0]);
-    cluster.nodes[0].start_with(command);
-    cluster.nodes[0].wait_ready();
-    cluster.start_all();
-    cluster.wait_in_sync(Timestamp::now());
-    cluster.nodes[2].stop();
-    cluster.nodes[3].stop();
-    let refused = create(cluster.api(1), "name", "v");
-    assert_eq!(refused.status, 503, "{}", refused.text());
-    assert!(cluster.api(1).list_keys("name").is_empty());
-}
-
-/// While a member is down, a joining node of the previous release enables its types and its expiry rules only if a peer
-/// tells it to.
-#[test]
-#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
 fn either_version_joins_the_other_while_a_member_is_down() {
     let (old, new) = (old_binary(), env!("CARGO_BIN_EXE_mangrove").to_owned());
     for (members, joiner) in [(&new, &old), (&old, &new)] {
@@ -165,11 +145,6 @@ fn either_version_joins_the_other_while_a_member_is_down() {
         node.start_with(command_with_binary(joiner, node));
         node.wait_ready();
         let api = node.api();
-        wait_until("the joiner has enabled both", WAIT_TIMEOUT, || {
-            // The file of a running member starts with 10, and its version 9 stands for the current expiry rules.
-            let file = storage::small_file::load(&node.data_dir.join("member")).unwrap().unwrap().bytes;
-            if file.starts_with(&[10, 9]) && file.ends_with(&[1]) { Ok(()) } else { Err(format!("{file:?}")) }
-        });
         patch(api, "visits?incr=5");
         api.put("session?ttl=1h", "v");
         patch(api, "session?ttl=2h");
@@ -299,31 +274,14 @@ fn undo_works_beside_an_earlier_member_with_history() {
 
 #[test]
 #[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
-fn earlier_version_refuses_an_amended_store_until_it_is_converted() {
+fn earlier_version_opens_an_amended_store() {
     let mut cluster = Cluster::start(1, &[]);
     let (old_binary, node) = (old_binary(), &mut cluster.nodes[0]);
     node.api().put("session?ttl=1h", "v".repeat(50_000));
-    patch(node.api(), "session?ttl=10h");
-    node.wait_log("now amends large values", 1);
     patch(node.api(), "session?ttl=100h");
     let etag = |node: &Node| node.api().get("session").header("etag").map(str::to_owned);
     let renewed = etag(node);
-    for is_killed in [true, false] {
-        if is_killed {
-            node.kill9()
-        } else {
-            node.stop()
-        }
-        let refusal = command_with_binary(&old_binary, node).output().unwrap();
-        assert!(!refusal.status.success(), "{refusal:?}");
-        node.start_and_wait();
-        assert_eq!(etag(node), renewed);
-    }
     node.stop();
-    let mut convert = Command::new(env!("CARGO_BIN_EXE_mangrove"));
-    assert!(
-        convert.args(["convert", "--compact"]).arg(&node.data_dir).arg("sled").status().unwrap().success()
-    );
     node.start_with(command_with_binary(&old_binary, node));
     node.wait_ready();
     assert_eq!(etag(node), renewed);

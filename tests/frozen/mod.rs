@@ -283,9 +283,9 @@ fn start_and_verify_release(release: &Release) -> Cluster {
     cluster
 }
 
-/// Asserts that the `member` file has a version that makes the releases before 0.1.0 refuse the directory.
+/// Asserts that the `member` file has the marker that makes the releases before 0.14 refuse the directory.
 fn assert_member_file_is_upgraded(data_dir: &Path) {
-    assert!(storage::small_file::load(&data_dir.join("member")).unwrap().unwrap().bytes[0] >= 8);
+    assert_eq!(storage::small_file::load(&data_dir.join("member")).unwrap().unwrap().bytes[0], 11);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 /** @import { Route } from "./exchange.js" */
 /** @import { Reply } from "./fetch.js" */
 /** @import { Transport } from "./transport.js" */
-import { connectionError, RejectedError, UnavailableError } from "./errors.js";
+import { connectionError, UnavailableError } from "./errors.js";
 import { backoff, now, onAbort, sleep, TimeoutError } from "./time.js";
 import { decodeKey, MESSAGE_BYTES_MAX, parseEntry, readChunks, target } from "./wire.js";
 
@@ -53,7 +53,6 @@ export class Watch {
   #transport;
   #target;
   #initial;
-  #isMirror;
   #lastId = "";
   #closed = new AbortController();
   /** @type {{response: Reply, route: Route, clock: StreamClock} | undefined} */
@@ -69,13 +68,13 @@ export class Watch {
   constructor(transport, prefix, initial, isMirror = false) {
     this.#transport = transport;
     this.#initial = initial;
-    this.#isMirror = isMirror;
     this.#target = target("/v1/watch", {
       prefix,
       values: "text",
       heartbeat: "1s",
       initial: initial ? "true" : undefined,
       metadata: isMirror ? "false" : undefined,
+      renewals: isMirror ? "false" : undefined,
     });
     this.#detach = onAbort(transport.closed, () => this.close());
   }
@@ -86,22 +85,8 @@ export class Watch {
 
   /** @param {import("./transport.js").Limits} limits */
   async connect(limits = {}) {
-    try {
-      return await this.#open(this.#target + (this.#isMirror ? "&renewals=false" : ""), limits);
-    } catch (error) {
-      // A node of an older release cannot omit renewals.
-      if (!(this.#isMirror && error instanceof RejectedError && error.type === "unknown-parameter")) throw error;
-      return this.#open(this.#target, limits);
-    }
-  }
-
-  /**
-   * @param {string} path
-   * @param {import("./transport.js").Limits} limits
-   */
-  async #open(path, limits) {
     const headers = { "Last-Event-ID": this.#lastId || undefined };
-    const request = { method: "GET", target: path, headers, read: checkEventStream, repeatable: true };
+    const request = { method: "GET", target: this.#target, headers, read: checkEventStream, repeatable: true };
     const stop = this.#closed.signal;
     const { result, route, sentAt } = await this.#transport.send({ ...request, isStream: true }, { ...limits, stop });
     this.#connection = { response: result, route, clock: new StreamClock(sentAt) };

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from ._errors import MangroveError, RejectedError, UnavailableError
+from ._errors import MangroveError, UnavailableError
 from ._exchange import RESPONSE_FAILURES, SILENCE_TIMEOUT, Request, Route
 from ._runtime import Response, run_blocking
 from ._transport import Transport, backoff
@@ -105,7 +105,7 @@ class EventStream:
     """The events of all connections of a watch."""
 
     def __init__(self, transport: Transport, prefix: Key, initial: bool, is_mirror: bool = False) -> None:
-        self._transport, self._initial, self._is_mirror = transport, initial, is_mirror
+        self._transport, self._initial = transport, initial
         self._target = target(
             "/v1/watch",
             prefix=prefix,
@@ -113,6 +113,7 @@ class EventStream:
             heartbeat="1s",
             initial="true" if initial else None,
             metadata="false" if is_mirror else None,
+            renewals="false" if is_mirror else None,
         )
         self._last_id: str | None = None
         self._connection: Connection | None = None
@@ -124,17 +125,8 @@ class EventStream:
         return connection.clock.heard_at if (connection := self._connection) else -math.inf
 
     async def connect(self, retry_for: float | None = None, deadline: float = math.inf) -> None:
-        try:
-            await self._open(self._target + ("&renewals=false" if self._is_mirror else ""), retry_for, deadline)
-        except RejectedError as error:
-            # A node of an older release cannot omit renewals.
-            if not self._is_mirror or error.type != "unknown-parameter":
-                raise
-            await self._open(self._target, retry_for, deadline)
-
-    async def _open(self, path: str, retry_for: float | None, deadline: float) -> None:
         headers = {"Last-Event-ID": self._last_id}
-        request = Request("GET", path, check_event_stream, headers, deadline=deadline, is_stream=True)
+        request = Request("GET", self._target, check_event_stream, headers, deadline=deadline, is_stream=True)
         _, route = await self._transport.send(request, self._closed, retry_for)
         assert request.stream
         self._connection = Connection(request.stream, route, request.sent_at)

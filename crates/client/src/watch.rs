@@ -245,7 +245,7 @@ impl Watcher {
     /// Asks only for keys and values, which load in fewer round trips, and for no renewals. The other fields of each
     /// [`Listed`] are then empty.
     pub fn for_mirror(mut self) -> Self {
-        self.path_and_query.push_str("&metadata=false");
+        self.path_and_query.push_str("&metadata=false&renewals=false");
         self.is_mirror = true;
         self
     }
@@ -294,22 +294,12 @@ impl Watcher {
 
     /// Opens the event stream on the first endpoint that responds, resuming after `last_event_id`.
     async fn connect(&mut self) -> Result<(), Error> {
-        let open = async |parameters: &str| {
-            let mut request =
-                PreparedRequest::new(Method::GET, format!("{}{parameters}", self.path_and_query));
-            if let Some(last_event_id) = &self.last_event_id {
-                request = request.header("last-event-id", last_event_id)?;
-            }
-            self.client.open_stream(&request, self.idle_timeout, REQUEST_TIMEOUT).await
-        };
+        let mut request = PreparedRequest::new(Method::GET, self.path_and_query.clone());
+        if let Some(last_event_id) = &self.last_event_id {
+            request = request.header("last-event-id", last_event_id)?;
+        }
         let (client, attempt, response) =
-            match open(if self.is_mirror { "&renewals=false" } else { "" }).await {
-                // A node of an older release cannot omit renewals.
-                Err(Error::Problem(problem)) if self.is_mirror && problem.slug() == "unknown-parameter" => {
-                    open("").await?
-                }
-                result => result?,
-            };
+            self.client.open_stream(&request, self.idle_timeout, REQUEST_TIMEOUT).await?;
         self.client = client;
         self.clock = StreamClock::new(response.requested_at);
         let (client, was_refused) = (self.client.clone(), !self.client.connections.chooser.is_falling_back());

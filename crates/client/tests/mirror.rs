@@ -32,15 +32,14 @@ fn keys(mirror: &Mirror) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn asks_each_node_to_omit_renewals_and_accepts_one_that_cannot() {
+async fn asks_each_node_to_omit_renewals() {
     let server = ManualServer::start().await;
     let client = Client::new([server.address()]).unwrap();
-    let older_node = async {
-        assert!(server.respond(400, &problem("unknown-parameter")).await.request.contains("renewals=false"));
+    let first_node = async {
         let watch = server.respond(200, &[RESET, &put("a"), SYNCED].concat()).await;
-        assert!(!watch.request.contains("renewals"));
+        assert!(watch.request.contains("renewals=false"));
     };
-    let mirror = join!(client.mirror(""), older_node).0.unwrap();
+    let mirror = join!(client.mirror(""), first_node).0.unwrap();
     assert_eq!(keys(&mirror), ["a"]);
     let request = server.accept().await.request;
     assert!(request.contains("renewals=false") && request.contains("last-event-id: l-1"), "{request}");

@@ -12,7 +12,7 @@ pub enum Connection {
     Upstream(u64),
 }
 
-/// The features that a follower must name in its request. No version before [`gossip::capabilities::OLDEST_PEER_VERSION`] names them all.
+/// The features that a follower must name in its request. Followers of 0.13 name them all too, so only `upgrade-check` refuses those.
 const REQUIRED_FEATURES: [&str; 7] =
     ["types", "prompt-acks", "time", "roster", "interleaving", "patches", "scopes"];
 const COMPRESSION_FEATURE: &str = "compression";

@@ -4,7 +4,7 @@
 //! that lacks one of [`Capabilities::REQUIRED`], so only the other capabilities need a check.
 
 /// The oldest version of Mangrove whose nodes can share a cluster with this one, as its major and minor number.
-pub const OLDEST_PEER_VERSION: (u64, u64) = (0, 13);
+pub const OLDEST_PEER_VERSION: (u64, u64) = (0, 14);
 
 /// Returns why a node before [`OLDEST_PEER_VERSION`] is refused, and what to do. The text starts with `node`.
 pub fn describe_unsupported_peer(node: &str) -> String {
@@ -22,16 +22,8 @@ impl Capabilities {
     pub const COMPRESSION: Self = Self(1 << 2);
     /// The node accepts sessions with windows up to [`crate::repair::session::Windows::MAX`]. This depends on a setting.
     pub const LARGE_WINDOWS: Self = Self(1 << 10);
-    /// The other bits of the lowest 16. Every node of [`OLDEST_PEER_VERSION`] advertises them, and no older one has them all.
-    pub const REQUIRED: Self = Self(0xffff).without(Self::COMPRESSION).without(Self::LARGE_WINDOWS);
-    /// The node accepts the batches for which [`crate::quorum::BatchItems::is_read`] holds, and the responses to them.
-    pub const BATCH_READS: Self = Self(1 << 16);
-    /// The node answers [`crate::wire::Frame::ClockRequest`].
-    pub const CLOCK_READINGS: Self = Self(1 << 17);
-    /// The node accepts [`crate::repair::session::SessionFrame::OpenPull`].
-    pub const PULLS: Self = Self(1 << 18);
-    /// The node answers [`crate::wire::Frame::VoteRequest`].
-    pub const VOTES: Self = Self(1 << 19);
+    /// The other bits of the lowest 20. Every node of [`OLDEST_PEER_VERSION`] advertises them, and no older one has them all.
+    pub const REQUIRED: Self = Self(0xf_ffff).without(Self::COMPRESSION).without(Self::LARGE_WINDOWS);
     /// Every capability of this version.
     pub const ALL: Self = Self((1 << 20) - 1);
 

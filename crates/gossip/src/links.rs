@@ -13,7 +13,6 @@ use model::NodeId;
 use serde::{Deserialize, Serialize};
 use storage::Seq;
 
-use crate::capabilities::Capabilities;
 
 /// The shortest interval between two probes, and between two unasked receipts.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,8 +83,8 @@ struct Unanswered {
 struct Link {
     /// Whether the connection on which this node sends is open.
     is_connected: bool,
-    /// Those of that connection. They are known even if it has opened before the peer became a member.
-    capabilities: Option<Capabilities>,
+    /// Like `is_connected`, but also set if the connection has opened before the peer became a member.
+    has_handshake: bool,
     /// The time at which the driver first gave up on opening that connection.
     unreachable_since: Option<Duration>,
     last_probe_at: Option<Duration>,
@@ -183,19 +182,19 @@ impl Links {
         link.awaiting_since.is_some().then(|| link.probe(now))
     }
 
-    pub fn record_capabilities(&mut self, peer: NodeId, capabilities: Capabilities) {
-        self.link(peer).capabilities = Some(capabilities);
+    pub fn record_handshake(&mut self, peer: NodeId) {
+        self.link(peer).has_handshake = true;
     }
 
-    /// Returns the capabilities of the connection on which this node sends, if it is open.
-    pub fn capabilities(&self, peer: NodeId) -> Option<Capabilities> {
-        self.by_peer.get(&peer)?.capabilities
+    /// Returns whether the connection on which this node sends is open.
+    pub fn can_send(&self, peer: NodeId) -> bool {
+        self.by_peer.get(&peer).is_some_and(|link| link.has_handshake)
     }
 
     /// Records that the connection on which this node sends has closed, or could not be opened.
     pub fn handle_disconnected(&mut self, peer: NodeId, now: Duration) {
         let link = self.link(peer);
-        link.capabilities = None;
+        link.has_handshake = false;
         if !std::mem::take(&mut link.is_connected) {
             link.unreachable_since.get_or_insert(now);
         }

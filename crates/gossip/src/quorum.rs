@@ -272,9 +272,6 @@ pub enum QuorumError {
     /// members that responded. Its write proceeds.
     #[error("only {0} members are available")]
     NoMajority(usize),
-    /// The request needs a member of the previous release, which does not know its kind of batch.
-    #[error("a member runs the previous release")]
-    Unsupported,
     /// The read that precedes a write has found values for which this node has no room.
     #[error(
         "its disk is too full to read the newer values that this request would change; use another member, or w=1 to \

@@ -78,13 +78,13 @@ pub enum Frame {
     /// The counts of the followers below the sender, for status reports. The `follow` crate defines the
     /// encoding, and the driver handles the frame.
     FleetSummary(Bytes),
-    /// Asks which of these members can store counters, hashes, sets and TTL updates. Only the previous release asks.
+    /// No supported release sends this variant or the next, which only keep the positions of the later ones.
     TypeSupportRequest(Vec<NodeId>),
     TypeSupportResponse {
         members: Vec<NodeId>,
         are_types_enabled: bool,
     },
-    /// Tells a member of the previous release that it can apply its current rules for expired values.
+    /// Version 0.14 sends this on every connection. It has no effect.
     ExpiryRulesEnabled,
     /// Changes to the roster of followers. As for `FleetSummary`, the `follow` crate defines the encoding.
     Roster(Bytes),

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use gossip::capabilities::Capabilities;
 use gossip::core::{CoreResponse, Event, QuorumBatch, ReplyId};
 use gossip::quorum::{BatchItems, KeyBounds, QuorumError, entry_digest};
 use gossip::wire::Frame;
@@ -176,16 +175,6 @@ fn read_does_not_fetch_a_large_entry_whose_write_has_overtaken_it() {
         start(&mut cluster, items, HowMany::All);
         assert_eq!(results_after(&mut cluster, 1), [Ok(())]);
     }
-}
-
-#[test]
-fn member_of_the_previous_release_gets_no_batch_of_reads() {
-    let mut cluster = connected_cluster();
-    let capabilities = Capabilities::ALL.without(Capabilities::BATCH_READS);
-    let incarnation = cluster.next_dot(id(2)).writer;
-    cluster.handle_event(id(1), Event::Connected { peer: id(2), incarnation, address: None, capabilities });
-    read(&mut cluster, &["k"]);
-    assert_eq!(results_after(&mut cluster, 1), [Err(QuorumError::Unsupported)]);
 }
 
 #[test]

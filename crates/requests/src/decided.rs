@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use gossip::clock::ReservationRequired;
-use gossip::core::{Attempt, Change, DecisionStatus, Env, Status};
+use gossip::core::{Attempt, Change, Env, Status};
 use gossip::decisions::PROPOSAL_BYTES_MAX;
 use model::{Action, ClientContext, Entry, HowMany, Key, Operation, Outcome, Preconditions};
 use parking_lot::Mutex;
@@ -15,11 +15,9 @@ use crate::operations::{self, EntryEditor, OperationError};
 use crate::quotas::{QuotaReservation, QuotaTable, QuotaTransaction};
 use crate::{PlainWriteEffect, ServingSnapshot, WriteOp, WriteRejection};
 
-/// Returns whether the conditions of a write with the level `w` need the votes of other members. They cannot get those
-/// while half of the members run the previous release.
+/// Returns whether the conditions of a write with the level `w` need the votes of other members.
 pub fn needs_votes(w: HowMany, status: &Status) -> bool {
-    let DecisionStatus { is_sole_voter, outdated_members, .. } = &status.decisions;
-    w != HowMany::ONE && !is_sole_voter && 2 * outdated_members.len() < status.members.len()
+    w != HowMany::ONE && !status.decisions.is_sole_voter
 }
 
 /// What a request does to its key if the preconditions hold.

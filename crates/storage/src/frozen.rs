@@ -206,7 +206,7 @@ fn amendment_format_is_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/amendment.txt"));
     let engine = Arc::new(MemoryEngine::new());
     let store = Store::open(engine.clone(), DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
-    store.allow_amendments(Box::new(|| true));
+    store.allow_amendments();
     let (dot, mut entry) = (Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) }, Entry::default());
     entry.insert(Sibling::new(dot, vec![7; 20_000].into(), None, Expiry::NEVER));
     store.merge(&[(key("large"), entry.clone())]).unwrap();

@@ -61,7 +61,7 @@ pub use store::flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX,
 pub use store::hints::{HINT_BYTES_MAX, HintPage, HintReader, Hints};
 pub use store::scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubScheduler};
 pub use store::{
-    AmendmentPermission, BatchMergeOutcome, CompactionScheduler, CountStep, DEFERRED_INDEX_BYTES_MAX,
+    BatchMergeOutcome, CompactionScheduler, CountStep, DEFERRED_INDEX_BYTES_MAX,
     DamagedRecord, DamagedRecordInfo, DataLoss, DiskState, EditedEntry, EntryCounts, FlushCallback,
     FlushEvent, GapStatus, GcBounds, GcProgress, KeyCursor, KeyDigests, LIST_BYTES_MAX,
     LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery, ListingRow, LossHandler, LossHandlerError,

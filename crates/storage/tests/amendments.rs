@@ -68,7 +68,6 @@ fn ttl_update_writes_a_small_row_until_the_value_is_replaced() {
 fn store_without_the_permission_writes_whole_records() {
     let engine = Arc::new(MemoryEngine::new());
     let store = Store::open(engine.clone(), DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
-    store.allow_amendments(Box::new(|| false));
     assert_contents(&store, &put_and_renew(&store));
     assert_eq!(amendment_rows(&*engine), []);
 }

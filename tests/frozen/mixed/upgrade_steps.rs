@@ -2,11 +2,8 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
-
-use hyper::Method;
 
 use super::old_binary;
 use crate::support::{ChildGuard, Cluster, CommandOutput, WAIT_TIMEOUT, run, send_signal, wait_until};
@@ -18,7 +15,7 @@ const FOLLOWER: usize = MEMBERS;
 /// Fails if the changelog has no step with this title since the previous release.
 #[track_caller]
 fn step(title: &str) {
-    let (changes, _) = include_str!("../../../CHANGELOG.md").split_once("\n## 0.13.0\n").unwrap();
+    let (changes, _) = include_str!("../../../CHANGELOG.md").split_once("\n## 0.14.1\n").unwrap();
     assert!(changes.contains(&format!("\n- **{title}.**")), "the changelog has no step {title:?}");
 }
 
@@ -69,10 +66,10 @@ impl Installation {
         self.0.nodes[index].start_with(command);
     }
 
-    fn start_follower(&mut self, program: &str, variables: &[(&str, &str)]) {
+    fn start_follower(&mut self, program: &str) {
         let line = format!("serve --follow-token-file=shop.access --http={}", self.0.nodes[FOLLOWER].http);
         let mut command = self.command(program, &line);
-        command.envs(variables.iter().copied());
+        command.env("MANGROVE_OPEN_PREFIX", "flags/");
         self.0.nodes[FOLLOWER].start_with(command);
         self.0.nodes[FOLLOWER].wait_ready();
     }
@@ -82,13 +79,10 @@ impl Installation {
         ChildGuard(self.command(program, line).spawn().unwrap())
     }
 
-    /// Publishes a revision with two files that only the publisher can read, and waits until the agent has it.
-    fn publish(&self, program: &str, version: &str, flags: &str) {
-        for name in ["source/app.conf", "source/password"] {
-            fs::write(self.path(name), version).unwrap();
-            fs::set_permissions(self.path(name), fs::Permissions::from_mode(0o600)).unwrap();
-        }
-        self.operate(program, &format!("bundle publish web source{flags}")).expect_code(0);
+    /// Publishes a revision, and waits until the agent has it.
+    fn publish(&self, program: &str, version: &str) {
+        fs::write(self.path("source/app.conf"), version).unwrap();
+        self.operate(program, "bundle publish web source").expect_code(0);
         wait_until(format!("the agent has {version}"), WAIT_TIMEOUT, || {
             let installed = fs::read_to_string(self.path("site/current/app.conf")).unwrap_or_default();
             if installed == version { Ok(()) } else { Err(installed) }
@@ -124,7 +118,7 @@ fn install_previous_release(old: &str) -> Installation {
     ] {
         installation.operate(old, line).expect_code(0);
     }
-    installation.start_follower(old, &[]);
+    installation.start_follower(old);
     fs::create_dir(installation.path("source")).unwrap();
     installation
 }
@@ -135,17 +129,8 @@ fn secure_cluster_with_a_follower_and_an_agent_upgrades_by_the_changelog() {
     let old = &old_binary();
     let mut installation = install_previous_release(old);
     let mut agent = installation.start_agent(old);
-    installation.publish(old, "one", "");
+    installation.publish(old, "one");
     installation.use_applications(old, "before");
-
-    step("New tokens");
-    installation.operate(old, "token new emergency --admin --output=admin.token").expect_code(0);
-    step("Clients of followers");
-    installation.operate(old, "token new prometheus --read=none/ --output=prometheus.token").expect_code(0);
-    step("Host names");
-    let follower_variables = [("MANGROVE_OPEN_PREFIX", "flags/"), ("MANGROVE_HTTP_NAMES", "shop.example")];
-    installation.0.nodes[FOLLOWER].stop();
-    installation.start_follower(old, &follower_variables);
 
     step("Older nodes");
     for index in 0..MEMBERS {
@@ -155,32 +140,17 @@ fn secure_cluster_with_a_follower_and_an_agent_upgrades_by_the_changelog() {
         installation
             .operate_until_success(NEW, &format!("health --endpoint={}", installation.member_url(index)));
         installation.use_applications(old, &format!("member-{index}"));
-        installation.publish(old, &format!("member-{index}"), "");
+        installation.publish(old, &format!("member-{index}"));
     }
     installation.0.nodes[FOLLOWER].stop();
-    installation.start_follower(NEW, &follower_variables);
+    installation.start_follower(NEW);
     installation.use_applications(old, "follower");
     assert!(send_signal(agent.0.id(), "TERM"));
     agent.wait_exit();
     let _agent = installation.start_agent(NEW);
 
-    let follower = installation.0.api(FOLLOWER);
-    let status_of = |target, header| follower.send(Method::GET, target, &[header], "").unwrap().status;
-    let [admin, prometheus] = ["admin.token", "prometheus.token"]
-        .map(|name| format!("Bearer {}", fs::read_to_string(installation.path(name)).unwrap().trim()));
-    assert_eq!(status_of("/v1/kv/flags/stage", ("host", "shop.example")), 200);
-    assert_eq!(status_of("/v1/kv/private/key", ("host", "shop.example")), 401);
-    assert_eq!(status_of("/v1/kv/private/key", ("authorization", &admin)), 200);
-    assert_eq!(status_of("/metrics", ("authorization", &prometheus)), 200);
-
-    step("Private files");
-    fs::write(installation.path("source/.bundleprivate"), "password\n").unwrap();
-    installation.publish(NEW, "two", " --no-keep-private");
-    let is_public = |name| installation.path(name).metadata().unwrap().permissions().mode() & 0o004 != 0;
-    assert_eq!(["site/current/app.conf", "site/current/password"].map(is_public), [true, false]);
-
-    step("Conditions in a minority");
-    let status = installation.operate_until_success(NEW, "status --wait=1m");
-    assert!(!status.contains("two winners"), "{status}");
+    installation.publish(NEW, "two");
+    assert_eq!(installation.0.api(FOLLOWER).get("private/key").status, 401);
+    installation.operate_until_success(NEW, "status --wait=1m");
     installation.operate(NEW, "lock locks/first -- true").expect_code(0);
 }

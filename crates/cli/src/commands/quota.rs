@@ -152,11 +152,7 @@ fn table_row(quota: &QuotaView) -> Vec<TableCell> {
     };
     let texts =
         [prefix, format_count(quota.keys), format_bytes(quota.usage_bytes), format_bytes(quota.limit_bytes)];
-    // A member of release 0.13 does not report its garbage.
-    let garbage = match quota.garbage_limit_bytes {
-        0 => "-".to_owned(),
-        limit_bytes => format!("{} of {}", format_bytes(quota.garbage_bytes), format_bytes(limit_bytes)),
-    };
+    let garbage = format!("{} of {}", format_bytes(quota.garbage_bytes), format_bytes(quota.garbage_limit_bytes));
     texts.into_iter().map(TableCell::plain).chain([used, TableCell::plain(garbage)]).collect()
 }
 

@@ -20,7 +20,6 @@ use super::STARTUP_WAIT_TIMEOUT;
 use super::local::LocalNode;
 use super::peers::Peers;
 use super::status::CatchUpStatus;
-use crate::capabilities::Capabilities;
 use crate::clock::Now;
 use crate::liveness::LivenessState;
 use crate::repair::RepairScheduler;
@@ -404,7 +403,7 @@ impl CatchUp {
         for &peer in &self.sources {
             let Some(pending) = self.pending.get_mut(&peer) else { continue };
             // A small cluster connects to all peers at once, and a session that precedes the connection would fail.
-            let can_open = peers.links.capabilities(peer).is_some() || peers.uses_sampling(node);
+            let can_open = peers.links.can_send(peer) || peers.uses_sampling(node);
             if !pending.is_scheduled && can_open && is_reachable(peer, peers) {
                 pending.is_scheduled = true;
                 repair.schedule_session(peer, now);
@@ -413,7 +412,6 @@ impl CatchUp {
                 pending.uploading_since = None;
             } else if now >= *pending.uploading_since.get_or_insert(now) + UPLOAD_WAIT
                 && self.next_pull_at.get(&peer).is_none_or(|time| now >= *time)
-                && peers.capabilities(peer).contains(Capabilities::PULLS)
             {
                 self.next_pull_at.insert(peer, now + PULL_RETRY_DELAY);
                 repair.request_pull(peer, now);

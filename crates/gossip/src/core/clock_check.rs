@@ -12,7 +12,6 @@ use model::NodeId;
 
 use super::local::LocalNode;
 use super::peers::Peers;
-use crate::capabilities::Capabilities;
 use crate::clock::{Now, SKEW_MS_MAX};
 use crate::wire::Frame;
 
@@ -77,11 +76,7 @@ impl ClockCheck {
     }
 
     fn request(&mut self, peer: NodeId, node: &mut LocalNode, peers: &Peers, now: Duration) {
-        if peers
-            .links
-            .capabilities(peer)
-            .is_some_and(|capabilities| capabilities.contains(Capabilities::CLOCK_READINGS))
-        {
+        if peers.links.can_send(peer) {
             self.requested_at.insert(peer, now);
             node.send(peer, Frame::ClockRequest { sent_at_ms: now.as_millis() as u64 });
         }

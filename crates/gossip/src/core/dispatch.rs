@@ -75,6 +75,7 @@ impl Core {
             Frame::Membership(_)
             | Frame::MembershipVersions { .. }
             | Frame::ExpiryRulesEnabled
+            | Frame::TypeSupportRequest(_)
             | Frame::TypeSupportResponse { .. }
             | Frame::FleetSummary(_)
             | Frame::Roster(_)
@@ -122,9 +123,6 @@ impl Core {
             }
             Frame::PromiseResponse(response) => self.evictions.handle_promise_response(from, &response),
             Frame::Session { id, body } => self.sessions(env).handle_session_frame(from, id, body),
-            Frame::TypeSupportRequest(members) => {
-                super::previous_release::handle_type_support_request(from, members, &mut self.node)
-            }
             Frame::Goodbye => self.handle_goodbye(from, env),
             Frame::KeyRequest(request) => {
                 self.with_quorum_coordinator(env, |_, cx| replica::handle_key_request(from, *request, cx))

@@ -53,7 +53,6 @@
 //! | `links` | routing between [`crate::links`] and the other machines |
 //! | `ingest` | filtering and merging the entries that peers send |
 //! | `zones` | exchanging zones, and choosing near peers |
-//! | `previous_release` | the frames that a rolling upgrade needs |
 //! | `status` | the status snapshot and resource usage |
 
 mod absences;
@@ -73,7 +72,6 @@ mod links;
 mod local;
 mod patches;
 mod peers;
-mod previous_release;
 mod quorum;
 mod reconfiguration;
 mod rumors;
@@ -108,7 +106,7 @@ use self::absences::Absences;
 use self::auto_eviction::AutoEviction;
 use self::catch_up::CatchUp;
 use self::clock_check::ClockCheck;
-use self::decisions::coordinator::{Decisions, runs_previous_release};
+use self::decisions::coordinator::Decisions;
 use self::eviction::Evictions;
 use self::gc::GarbageCollector;
 use self::joining::Joins;
@@ -363,12 +361,10 @@ impl Core {
             Event::Frame { from, incarnation, frame } => self.handle_frame(from, incarnation, frame, env),
             Event::PartialFrame { peer, bytes } => self.handle_partial_frame(peer, bytes, env),
             Event::Connected { peer, incarnation, address, capabilities } => {
-                previous_release::handle_connected(peer, &mut self.node);
-                let was_outdated = runs_previous_release(peer, &self.peers);
                 let is_outbound = address.is_none();
                 if is_outbound {
                     self.peers.handle_outbound_connection(peer, &mut self.node, env.now.mono);
-                    self.peers.links.record_capabilities(peer, capabilities);
+                    self.peers.links.record_handshake(peer);
                 }
                 self.handle_connected(peer, incarnation, address, env);
                 if is_outbound {
@@ -377,7 +373,6 @@ impl Core {
                     self.clock_check.request_if_due(peer, &mut self.node, &self.peers, env.now.mono);
                 }
                 self.peers.record_capabilities(peer, incarnation, capabilities);
-                self.node.status_dirty |= was_outdated != runs_previous_release(peer, &self.peers);
             }
             Event::Disconnected { peer, is_outbound } => {
                 self.decisions.handle_connection_change(peer, /* is_open */ false, env.now.mono);

@@ -49,6 +49,7 @@ pub fn open_store<E: Error + Send + Sync + 'static>(
         save_damaged_records(loss)
     };
     Store::open_with_recovery(engine, digest_key, gc_bounds, on_progress, &mut handle_loss)
+        .inspect(Store::allow_amendments)
 }
 
 /// Returns the first timestamp of a new incarnation (one run of the node). The timestamp is above the

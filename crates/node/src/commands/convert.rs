@@ -13,7 +13,7 @@ use command::progress::StatusLine;
 use settings::Settings;
 use storage::{ConversionProgress, DataDir, DataDirError, EngineError, EngineKind, EngineOptions};
 
-use crate::host::disk::files::{StoreUse, is_follower_directory, update_member_file};
+use crate::host::disk::files::{is_follower_directory, update_member_file};
 
 const NO_SPACE_MESSAGE: &str = "No space left on device";
 
@@ -62,7 +62,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
             target_engine.name()
         ));
     }
-    update_member_file(&dir, StoreUse::Unchanged).map_err(CliError::Failed)?;
+    update_member_file(&dir).map_err(CliError::Failed)?;
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
     // `copied_fraction` is a fixed-point fraction that runs from 0 to 2^32.
     let (progress_total, is_quiet) = (1 << 32, false);
@@ -94,7 +94,6 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
             CliError::Failed(format!("{display_path} is intact and uses {current_engine}: {reason}"))
         }
     })?;
-    update_member_file(&dir, StoreUse::Converted).map_err(CliError::Failed)?;
     let outcome = match target_engine.name() {
         name if source_engine == target_engine => format!("was compacted and still uses {name}"),
         name => format!("now uses {name}"),

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -24,9 +25,6 @@ use crate::engine::{
 const BYTES_MAX: usize = 16 << 20;
 /// The approximate memory that an amendment needs beside its key and its row.
 const OVERHEAD_BYTES: usize = 160;
-
-/// Returns whether amendments may be written. It runs under the store's write lock, so it must not block.
-pub type AmendmentPermission = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// The amendments by the first byte of their engine keys. A write copies only one group if a scan shares them.
 #[derive(Clone, Default)]
@@ -77,7 +75,7 @@ pub(crate) struct AmendedEngine {
     amendments: RwLock<Result<Arc<Amendments>, EngineError>>,
     /// Unset while a lookup would find nothing, which spares most stores the lock.
     needs_lookups: AtomicBool,
-    pub(super) permission: OnceLock<AmendmentPermission>,
+    pub(super) may_amend: AtomicBool,
 }
 
 impl AmendedEngine {
@@ -93,7 +91,7 @@ impl AmendedEngine {
         let amendments = amendments.map(Arc::new);
         let needs_lookups =
             AtomicBool::new(!amendments.as_ref().is_ok_and(|amendments| amendments.bytes == 0));
-        Self { inner, amendments: RwLock::new(amendments), needs_lookups, permission: OnceLock::new() }
+        Self { inner, amendments: RwLock::new(amendments), needs_lookups, may_amend: AtomicBool::new(false) }
     }
 
     /// Returns an error if an amendment does not keep the value of its base, which a copy of the records would then lack.
@@ -124,7 +122,9 @@ impl AmendedEngine {
 
     /// Returns the amendment that can take the place of a new record.
     fn amend(&self, key: &[u8], record: &[u8]) -> Result<Option<Amendment>, EngineError> {
-        let Some(is_permitted) = self.permission.get() else { return Ok(None) };
+        if !self.may_amend.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
         let has_room =
             |amendments: Arc<Amendments>| amendments.bytes < BYTES_MAX || amendments.get(key).is_some();
         if renewed_value(record).is_none() || !self.snapshot(Space::Entries)?.is_none_or(has_room) {
@@ -132,7 +132,7 @@ impl AmendedEngine {
         }
         // A whole record also replaces a base that cannot be read.
         let base = self.inner.get(Space::Entries, key).ok().flatten();
-        Ok(base.and_then(|base| Amendment::between(&base, record)).filter(|_| is_permitted()))
+        Ok(base.and_then(|base| Amendment::between(&base, record)))
     }
 
     /// Returns the amendments that a batch sets or removes, by the positions of their records.

@@ -108,7 +108,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock};
 
 use amended_engine::AmendedEngine;
-pub use amended_engine::AmendmentPermission;
 pub use bulk::{RangePage, StoredEntry};
 use bytes::Bytes;
 pub use damage::ScrubBatch;
@@ -395,10 +394,9 @@ impl Store {
         self.engine.wait_for_write_capacity();
     }
 
-    /// Lets TTL updates of large values write amendments whenever `is_permitted` returns true. Releases before 0.14 would ignore
-    /// them. Only the first call has an effect.
-    pub fn allow_amendments(&self, is_permitted: AmendmentPermission) {
-        self.amended_engine.permission.get_or_init(|| is_permitted);
+    /// Lets TTL updates of large values write amendments.
+    pub fn allow_amendments(&self) {
+        self.amended_engine.may_amend.store(true, Ordering::Relaxed);
     }
 
     /// Returns the report of the scan that opened the store.

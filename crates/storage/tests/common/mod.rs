@@ -34,7 +34,7 @@ pub fn key(text: impl AsRef<[u8]>) -> Key {
 
 pub fn open_store(engine: Arc<dyn Engine>) -> Store {
     let store = Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
-    store.allow_amendments(Box::new(|| true));
+    store.allow_amendments();
     store
 }
 

@@ -31,17 +31,17 @@ fn encode_bits(bits: u64) -> Vec<u8> {
 
 #[tokio::test]
 async fn refuses_callers_before_the_oldest_supported_version() {
-    // These are the capabilities of the first builds, of 0.1 and of 0.12.
-    for appended in [Vec::new(), encode_bits(0x3f), encode_bits(0x7fff)] {
+    // These are the capabilities of the first builds, of 0.1 and of 0.13.
+    for appended in [Vec::new(), encode_bits(0x3f), encode_bits(0xffff)] {
         let refusal = negotiate(&appended).await.unwrap_err();
         assert_eq!(refusal.code, RefusalCode::NoCommonVersion);
-        assert_eq!(refusal.reason, "node-1 runs a version before 0.13: upgrade it to 0.13 first");
+        assert_eq!(refusal.reason, "node-1 runs a version before 0.14: upgrade it to 0.14 first");
     }
 }
 
 #[tokio::test]
 async fn needs_no_optional_capabilities_and_ignores_unknown_ones() {
-    assert_eq!(negotiate(&encode_bits(0xfbfb)).await, Ok(Capabilities::REQUIRED));
+    assert_eq!(negotiate(&encode_bits(0xf_fbfb)).await, Ok(Capabilities::REQUIRED));
     assert_eq!(
         negotiate(&[&encode_bits(u64::MAX)[..], b"a later field"].concat()).await,
         Ok(Capabilities::ALL)
@@ -57,7 +57,7 @@ async fn sends_nothing_to_a_peer_before_the_oldest_supported_version() {
     let mut old_node = RawPeer(listener.accept().await.unwrap().0);
     let mut hello_bytes = vec![0; old_node.0.read_u32().await.unwrap() as usize];
     old_node.0.read_exact(&mut hello_bytes).await.unwrap();
-    let capabilities = Some(Capabilities::from_bits(0x7fff));
+    let capabilities = Some(Capabilities::from_bits(0xffff));
     let welcome = Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities };
     old_node
         .send_frame(&HandshakeResponse::Welcome { transport_version: 2, welcome }.encode(1, 2).unwrap())
@@ -66,5 +66,5 @@ async fn sends_nothing_to_a_peer_before_the_oldest_supported_version() {
     timeout(TEST_TIMEOUT, old_node.0.read_to_end(&mut received)).await.unwrap().unwrap();
     assert_eq!(received, b"");
     let event = format!("{:?}", node.next_event().await);
-    assert!(event.contains("the member runs a version before 0.13"), "{event}");
+    assert!(event.contains("the member runs a version before 0.14"), "{event}");
 }

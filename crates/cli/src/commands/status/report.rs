@@ -196,26 +196,10 @@ impl StatusReport {
             .clone()
             .into_iter()
             .chain(conflicts)
-            .chain(self.describe_local_conditions())
             .chain(describe_differing_settings(self.current_members()))
             .chain(describe_expiring_tokens(&self.expiring_tokens));
         let secrets = describe_secrets(&Vec::from_iter(self.current_members()));
         warnings.map(|line| (Colour::Yellow, line)).chain(secrets).collect()
-    }
-
-    /// Names the members that check conditions by themselves.
-    fn describe_local_conditions(&self) -> Option<String> {
-        let outdated = self
-            .current_members()
-            .filter(|row| row.version.as_deref().is_some_and(|text| text.starts_with("0.13.")));
-        let names: Vec<String> = outdated.map(|row| sanitize(&row.name)).collect();
-        if names.is_empty() {
-            return None;
-        }
-        Some(format!(
-            "conditions and locks can have two winners until you have upgraded {}; a majority decides them from then on",
-            names.join(", ")
-        ))
     }
 
     fn lost_majority(&self) -> Option<String> {

@@ -17,9 +17,7 @@ use super::voter::{self, Promises};
 use super::{
     DecisionError, DecisionOp, DecisionRequest, await_durable, read_entry, save_slots, split_by_size,
 };
-use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
-use crate::core::peers::Peers;
 use crate::core::quorum::QuorumContext;
 use crate::core::quorum::batches::BatchCoordinator;
 use crate::core::quorum::counting::should_ignore_response;
@@ -73,8 +71,8 @@ struct Reachable {
     peers: Vec<NodeId>,
     /// Whether those form a quorum with this node.
     is_quorum: bool,
-    /// Set if no quorum would vote even after all connections are open.
-    refusal: Option<DecisionError>,
+    /// Whether a quorum would vote once all connections are open.
+    is_quorum_live: bool,
 }
 
 /// This member as a coordinator and as a voter.
@@ -525,15 +523,10 @@ impl Decisions {
     fn reachable(&mut self, cx: &mut QuorumContext<'_>) -> Reachable {
         let now = cx.env.now.mono;
         let live = cx.peers.live_peers(cx.node);
-        let can_vote = |peer: &NodeId| {
-            cx.peers.links.capabilities(*peer).is_some_and(|set| set.contains(Capabilities::VOTES))
-        };
-        let peers: Vec<NodeId> = live.iter().copied().filter(can_vote).collect();
-        let current: Vec<NodeId> =
-            live.iter().copied().filter(|peer| !runs_previous_release(*peer, cx.peers)).collect();
-        if peers.len() < current.len() && now >= self.connect_at {
+        let peers: Vec<NodeId> = live.iter().copied().filter(|peer| cx.peers.links.can_send(*peer)).collect();
+        if peers.len() < live.len() && now >= self.connect_at {
             self.connect_at = now + CONNECT_INTERVAL;
-            for peer in current.iter().filter(|peer| !peers.contains(peer)) {
+            for peer in live.iter().filter(|peer| !peers.contains(peer)) {
                 cx.peers.probe_link(*peer, cx.node, now);
             }
         }
@@ -544,12 +537,7 @@ impl Decisions {
             let voters = peers.iter().map(|&id| Voter { id, may_have_lost_votes: false });
             electorate.is_quorum(&Vec::from_iter(voters.chain([own_voter(cx.node)])))
         };
-        let refusal = match is_quorum(&current) {
-            true => None,
-            false if is_quorum(&live) => Some(DecisionError::NoVoters),
-            false => Some(DecisionError::NoMajority),
-        };
-        Reachable { is_quorum: is_quorum(&peers), peers, refusal }
+        Reachable { is_quorum: is_quorum(&peers), peers, is_quorum_live: is_quorum(&live) }
     }
 
     fn poll_waiting_keys(&mut self, cx: &mut QuorumContext<'_>) {
@@ -564,12 +552,12 @@ impl Decisions {
         if due.is_empty() {
             return;
         }
-        let Reachable { is_quorum, refusal, .. } = self.reachable(cx);
+        let Reachable { is_quorum, is_quorum_live, .. } = self.reachable(cx);
         let takes_requests = cx.node.meta.membership.len() > 1;
         for key in due {
             let Some(decision) = self.keys.get_mut(&key) else { continue };
-            if let Some(error) = refusal {
-                decision.refuse(error, cx.node);
+            if !is_quorum_live {
+                decision.refuse(DecisionError::NoMajority, cx.node);
             }
             let step = if is_quorum {
                 let mut step_cx =
@@ -668,11 +656,6 @@ fn own_voter(node: &LocalNode) -> Voter {
 
 fn prepare_bytes(prepare: &Prepare) -> usize {
     prepare.key.as_bytes().len() + 18 * (2 + prepare.known.writer_count())
-}
-
-/// Returns whether a live peer is known to run a release that cannot vote.
-pub(in crate::core) fn runs_previous_release(peer: NodeId, peers: &Peers) -> bool {
-    peers.has_connected(peer) && !peers.capabilities(peer).contains(Capabilities::VOTES)
 }
 
 /// Filters a voter's entry like a rumor. Returns `None` if it cannot be merged, so that the vote does not count.

@@ -72,8 +72,7 @@ pub enum DecisionError {
     /// One of the attempts may take effect at any later time.
     #[error("the outcome is unknown")]
     OutcomeUnknown,
-    /// No attempt takes effect, and the caller must check the conditions itself. Either this node is the only member, or a
-    /// majority needs members of the previous release.
+    /// No attempt takes effect, and the caller must check the conditions itself, because this node is the only member.
     #[error("the members cannot vote")]
     NoVoters,
 }

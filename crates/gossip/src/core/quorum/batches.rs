@@ -18,7 +18,6 @@ use super::counting::{QuorumRequirement, should_ignore_response};
 use super::spares::SparePolicy;
 use super::targets::{choose_first_targets, network_delay};
 use crate::backoff::Backoff;
-use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
 use crate::core::rumors::can_exchange_rumors;
 use crate::core::{CoreResponse, PendingOp, QuorumBatch, ReplyId, ingest};
@@ -139,11 +138,6 @@ impl BatchCoordinator {
         };
         if pending.lacks_majority(cx) {
             return pending.respond_without_majority(cx.node);
-        }
-        let peer_count = targets.len();
-        targets.retain(|peer| !pending.is_too_new_for(*peer, cx));
-        if targets.len() < peer_count && pending.requirement.progress(&targets, cx.node).check().is_err() {
-            return pending.refuse(QuorumError::Unsupported, cx.node);
         }
         choose_first_targets(&mut targets, &pending.requirement, /* wants_spares */ true, cx);
         pending.recipients.clone_from(&targets);
@@ -295,10 +289,6 @@ impl BatchCoordinator {
                     pending.ask_spares(request_id, cx);
                 }
             } else if let Some(targets) = pending.retry_targets(cx) {
-                if targets.iter().any(|peer| pending.is_too_new_for(*peer, cx)) {
-                    pending.refuse(QuorumError::Unsupported, cx.node);
-                    continue;
-                }
                 pending.spares.clear();
                 pending.send(request_id, &targets, cx);
             } else {
@@ -330,16 +320,6 @@ impl PendingBatch {
             return None;
         }
         Some(self.availability.candidates(cx).iter().copied().filter(is_awaited).collect())
-    }
-
-    /// Returns whether the peer needs single requests in place of these items, because it runs the previous release, or
-    /// because a probe has not shown which release it runs.
-    fn is_too_new_for(&self, peer: NodeId, cx: &QuorumContext<'_>) -> bool {
-        let lacks_reads = match cx.peers.links.capabilities(peer) {
-            Some(capabilities) => !capabilities.contains(Capabilities::BATCH_READS),
-            None => self.unanswered_probes.get(&peer) == Some(&0),
-        };
-        self.batch.items.is_read() && lacks_reads
     }
 
     fn poll_at(&self) -> Duration {
@@ -391,9 +371,7 @@ impl PendingBatch {
 
     fn send_requests(&mut self, request_id: u64, targets: &[NodeId], cx: &mut QuorumContext<'_>) {
         for peer in targets {
-            // A probe opens the connection, whose handshake shows whether the peer accepts reads.
-            let may_send = !self.batch.items.is_read() || cx.peers.links.capabilities(*peer).is_some();
-            let (items, informed_members, trace) = match may_send && self.in_flight.insert(*peer) {
+            let (items, informed_members, trace) = match self.in_flight.insert(*peer) {
                 true => {
                     let later_targets = targets.iter().filter(|target| !self.recipients.contains(target));
                     let informed = cx.informed_among(self.recipients.iter().chain(later_targets).copied());

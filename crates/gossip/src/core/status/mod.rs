@@ -263,8 +263,6 @@ impl Status {
 pub struct DecisionStatus {
     /// Whether this node is the only member and has no open proposal, so that its own check is the majority's.
     pub is_sole_voter: bool,
-    /// The names of the live members that are known to run the previous release. They check conditions by themselves.
-    pub outdated_members: Vec<String>,
     /// The time since which this member's oldest slot has waited, if that is more than five seconds. An open slot stops garbage
     /// collection.
     pub slot_open_since: Option<Duration>,

@@ -15,7 +15,7 @@ use super::{
     SessionStatus, Status,
 };
 use crate::clock::Now;
-use crate::core::decisions::coordinator::{KEYS_MAX, runs_previous_release};
+use crate::core::decisions::coordinator::KEYS_MAX;
 use crate::core::decisions::voter::PROMISES_MAX;
 use crate::core::joining::{NAME_CONFLICTS_MAX, PENDING_JOINS_MAX};
 use crate::core::peers::connections::ALTERNATE_ADDRESSES_MAX;
@@ -90,7 +90,7 @@ impl Core {
             is_clock_ahead_of_a_peer: self.clock_check.is_ahead_of_a_peer(),
             membership_version: self.node.member_set_hash,
             repairs: self.session_reports(&members, now.mono),
-            decisions: self.decision_status(&members),
+            decisions: self.decision_status(),
             members,
             last_exchange: self.last_exchange(),
             majority_repair: self.majority_repair_status(),
@@ -117,11 +117,9 @@ impl Core {
         }
     }
 
-    fn decision_status(&self, members: &[MemberStatus]) -> DecisionStatus {
-        let outdated = members.iter().filter(|member| runs_previous_release(member.id, &self.peers));
+    fn decision_status(&self) -> DecisionStatus {
         DecisionStatus {
             is_sole_voter: self.decisions.is_sole_voter(&self.node),
-            outdated_members: outdated.map(|member| member.name.clone()).collect(),
             slot_open_since: self.decisions.stuck_since(),
         }
     }

@@ -16,7 +16,6 @@ use model::NodeId;
 use rand::RngExt;
 
 use super::SessionRunner;
-use crate::capabilities::Capabilities;
 use crate::repair::host::SessionHost;
 use crate::repair::session::{
     AbortReason, Direction, OpenRequest, OpenResponse, Session, SessionError, SessionFrame, SessionId,
@@ -48,9 +47,7 @@ impl<H: SessionHost> SessionRunner<'_, H> {
         let id = SessionId { initiator: self.host.meta().node, number: self.host.rng().random() };
         let params = self.session_params(peer, None);
         let mut env = self.session_env(peer);
-        // The peer may have restarted with the previous release since the request.
-        env.options.is_pull = self.host.scheduler().wants_pull(peer, self.now.mono)
-            && self.host.capabilities(peer).contains(Capabilities::PULLS);
+        env.options.is_pull = self.host.scheduler().wants_pull(peer, self.now.mono);
         match Session::initiate(id, params, env) {
             Ok((session, actions)) => {
                 self.host.scheduler_mut().insert(session, self.now.mono);

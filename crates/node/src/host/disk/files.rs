@@ -2,9 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use command::exit::FatalError;
 use files::ignore_not_found;
@@ -26,12 +24,11 @@ const FILE_VERSION: u32 = 1;
 /// The file that holds the node ID. It exists in every data directory that has been used.
 pub(crate) const NODE_FILE: &str = "node";
 const MEMBER_FILE: &str = "member";
-/// This byte precedes the metadata in the `member` file from a start until a clean stop. A binary that would ignore the
-/// commit log takes it for an unknown format version, and refuses the directory.
-const OPEN_STORE_PREFIX: &[u8] = &[10];
-/// This byte takes its place from the store's first amendment until a conversion, for the binaries that would ignore amendments.
-const AMENDED_STORE_PREFIX: &[u8] = &[11];
-const AMENDMENT_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// This byte precedes the metadata in the `member` file. A binary that would ignore the commit log or amendments takes it for
+/// an unknown format version, and refuses the directory.
+const STORE_MARKER: &[u8] = &[11];
+/// The files of earlier releases have this byte in its place, or none.
+const OLD_STORE_MARKER: &[u8] = &[10];
 const RETIRED_MEMBER_FILE: &str = "member.retired";
 const DAMAGED_FILE: &str = "damaged";
 
@@ -49,41 +46,20 @@ pub(crate) fn create_only_private_files() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// Whether a store may have writes that are only in its commit log or in amendments.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StoreUse {
-    Open,
-    Closed,
-    /// The store is about to get amendments. Only `Converted` ends this.
-    Amended,
-    /// The store is closed, and has only whole records.
-    Converted,
-    /// Whatever the `member` file already states.
-    Unchanged,
-}
-
-/// Rewrites the `member` file if it has an older format version or states another use. Call this before writing to the
-/// store, and after closing it. An older binary then refuses a directory that it would misread.
+/// Rewrites the `member` file if it has an older format. Call this before writing to the store. An older binary then refuses
+/// a directory that it would misread.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read or written, or has a newer format.
-pub(crate) fn update_member_file(dir: &DataDir, store_use: StoreUse) -> Result<(), String> {
+pub(crate) fn update_member_file(dir: &DataDir) -> Result<(), String> {
     let path = dir.file_path(MEMBER_FILE);
     let Some(saved) = small_file::load(&path).map_err(|error| error.to_string())? else { return Ok(()) };
-    let (saved_prefix, saved_meta) = split_member_file(&saved.bytes);
-    let prefix = match store_use {
-        StoreUse::Amended => AMENDED_STORE_PREFIX,
-        StoreUse::Converted => &[],
-        _ if saved_prefix == AMENDED_STORE_PREFIX => saved_prefix,
-        StoreUse::Open => OPEN_STORE_PREFIX,
-        StoreUse::Closed => &[],
-        StoreUse::Unchanged => saved_prefix,
-    };
-    if prefix == saved_prefix && Meta::has_current_version(saved_meta) {
+    let saved_meta = encoded_meta(&saved.bytes);
+    if saved.bytes.starts_with(STORE_MARKER) && Meta::has_current_version(saved_meta) {
         return Ok(());
     }
     let meta = decode_meta(dir, &saved.bytes).map_err(|error| error.to_string())?.encode();
-    let bytes = [prefix, &meta].concat();
+    let bytes = [STORE_MARKER, &meta].concat();
     small_file::save_with_spare(&path, FILE_VERSION, &bytes).map_err(|error| error.to_string())?;
     log_format_change(saved_meta.first().copied(), meta.first().copied());
     Ok(())
@@ -96,13 +72,8 @@ pub(crate) fn read_member_meta(dir: &Path) -> Result<Option<Meta>, String> {
 }
 
 fn encoded_meta(member_file: &[u8]) -> &[u8] {
-    split_member_file(member_file).1
-}
-
-/// Returns the prefix of a `member` file, which may be empty, and the encoded metadata.
-fn split_member_file(bytes: &[u8]) -> (&[u8], &[u8]) {
-    let has_prefix = bytes.starts_with(OPEN_STORE_PREFIX) || bytes.starts_with(AMENDED_STORE_PREFIX);
-    bytes.split_at(has_prefix.into())
+    let unmarked = member_file.strip_prefix(STORE_MARKER);
+    unmarked.or(member_file.strip_prefix(OLD_STORE_MARKER)).unwrap_or(member_file)
 }
 
 /// Logs that the format version, which is the first byte of the encoded metadata, has risen.
@@ -151,9 +122,6 @@ pub struct NodeFiles {
     is_new: bool,
     /// Serializes writes to the `member` file, and holds the format version of the last one.
     save_lock: Mutex<Option<u8>>,
-    /// Whether the `member` file has `AMENDED_STORE_PREFIX`. The metadata is loaded before it is saved.
-    is_store_amended: AtomicBool,
-    is_preparing_for_amendments: AtomicBool,
     /// The writer of the quarantine file, which is opened on first use.
     quarantine: Mutex<Option<QuarantineWriter>>,
     /// Unset if the operator has disabled the reserve.
@@ -184,8 +152,6 @@ impl NodeFiles {
             is_new: !dir.file_path(MEMBER_FILE).exists(),
             dir,
             save_lock: Mutex::new(None),
-            is_store_amended: AtomicBool::new(false),
-            is_preparing_for_amendments: AtomicBool::new(false),
             quarantine: Mutex::new(None),
             reserve: OnceLock::new(),
             retries_saves_until: None,
@@ -295,9 +261,6 @@ impl NodeFiles {
     pub fn load_meta(&self) -> Result<Option<Meta>, FatalError> {
         let path = self.dir.file_path(MEMBER_FILE);
         let saved = small_file::load(&path).map_err(|error| self.convert_read_error(error))?;
-        if saved.as_ref().is_some_and(|saved| saved.bytes.starts_with(AMENDED_STORE_PREFIX)) {
-            self.is_store_amended.store(true, Ordering::SeqCst);
-        }
         saved.map(|saved| decode_meta(&self.dir, &saved.bytes)).transpose()
     }
 
@@ -348,12 +311,7 @@ impl NodeFiles {
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes.len() as u64);
         }
-        let prefix = if self.is_store_amended.load(Ordering::SeqCst) {
-            AMENDED_STORE_PREFIX
-        } else {
-            OPEN_STORE_PREFIX
-        };
-        small_file::save_with_spare(&path, FILE_VERSION, &[prefix, &bytes].concat())?;
+        small_file::save_with_spare(&path, FILE_VERSION, &[STORE_MARKER, &bytes].concat())?;
         *saved_version = bytes.first().copied();
         if !self.is_new {
             log_format_change(previous_version, *saved_version);
@@ -362,41 +320,9 @@ impl NodeFiles {
     }
 
     /// Calls [`update_member_file`] between any saves of the metadata.
-    pub(crate) fn set_store_use(&self, store_use: StoreUse) -> Result<(), String> {
+    pub(crate) fn update_member_file(&self) -> Result<(), String> {
         let _save_lock = self.save_lock.lock();
-        update_member_file(&self.dir, store_use)
-    }
-
-    /// Returns whether the `member` file shuts out the binaries that would ignore amendments. If it does not, a thread changes
-    /// it, because the caller must not wait for the disk.
-    pub(crate) fn prepare_for_amendments(self: &Arc<Self>) -> bool {
-        let is_amended = self.is_store_amended.load(Ordering::SeqCst);
-        if !is_amended && !self.is_preparing_for_amendments.swap(true, Ordering::SeqCst) {
-            let files = Arc::clone(self);
-            let prepare = move || {
-                if let Err(error) = files.mark_store_amended() {
-                    tracing::warn!(
-                        error,
-                        "the member file cannot be written, so TTL updates write whole values"
-                    );
-                    std::thread::sleep(AMENDMENT_RETRY_DELAY);
-                }
-                files.is_preparing_for_amendments.store(false, Ordering::SeqCst);
-            };
-            let is_started = std::thread::Builder::new().name("amendments".into()).spawn(prepare).is_ok();
-            self.is_preparing_for_amendments.fetch_and(is_started, Ordering::SeqCst);
-        }
-        is_amended
-    }
-
-    fn mark_store_amended(&self) -> Result<(), String> {
-        let _save_lock = self.save_lock.lock();
-        update_member_file(&self.dir, StoreUse::Amended)?;
-        self.is_store_amended.store(true, Ordering::SeqCst);
-        tracing::info!(
-            "the store now amends large values, so versions before 0.14 refuse it until it is converted"
-        );
-        Ok(())
+        update_member_file(&self.dir)
     }
 
     /// Durably appends unreplicated values to the quarantine file, where an operator can inspect them. `bounds`

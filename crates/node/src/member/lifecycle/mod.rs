@@ -48,7 +48,7 @@ use super::state::written_keys::WrittenKeyQueue;
 use super::state::{ActiveMember, NodeIdentity, NodeParts, NodeState, WriteGate, damage, initial_status};
 use super::telemetry::readiness;
 use crate::host::clock::{IncarnationClock, SharedClock, wall_ms};
-use crate::host::disk::files::{NodeFiles, StoreUse, refuse_follower_directory};
+use crate::host::disk::files::{NodeFiles, refuse_follower_directory};
 use crate::host::disk::watchdog::DiskOperation;
 use crate::host::ports::stop_after_drain;
 use crate::host::{security, traces};
@@ -232,13 +232,7 @@ async fn close_store(
     result: Result<NodeExit, FatalError>,
 ) -> Result<NodeExit, FatalError> {
     let Some(member) = node_state.member() else { return result };
-    let flushed = tokio::task::spawn_blocking(move || {
-        member.replica.store.record_clean_stop().inspect(|()| {
-            if let Err(error) = member.files.set_store_use(StoreUse::Closed) {
-                tracing::warn!(%error, "the clean stop cannot be recorded, so older versions will refuse the data directory");
-            }
-        })
-    }).await;
+    let flushed = tokio::task::spawn_blocking(move || member.replica.store.record_clean_stop()).await;
     let exit = result?;
     match flushed {
         Ok(Ok(())) => Ok(exit),

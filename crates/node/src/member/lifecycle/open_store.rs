@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Node;
 use crate::host::clock::wall_ms;
-use crate::host::disk::files::{NODE_FILE, NodeFiles, StoreUse};
+use crate::host::disk::files::{NODE_FILE, NodeFiles};
 use crate::host::retry::Retry;
 use crate::host::systemd;
 use crate::member::runtime::disk_monitor;
@@ -92,8 +92,6 @@ impl Node {
                 result = opener.open();
             };
             opener.node_state.supervisor.add_store(opener.files.engine_dir(), &store);
-            let files = Arc::clone(&opener.files);
-            store.allow_amendments(Box::new(move || files.prepare_for_amendments()));
             disk_monitor::measure_and_limit_hints(&opener.node_state.supervisor);
             Ok(OpenedStore { store, meta: opener.meta, open_started_ms })
         });
@@ -179,8 +177,6 @@ impl StoreOpener {
                 .map_err(|error| self.engine_error(error))?;
             store = self.open_directory(kind)?;
         }
-        // The first flush bypasses the commit log, so a start that fails before this point leaves the way back open.
-        self.files.set_store_use(StoreUse::Open).map_err(|error| self.transient_error(error))?;
         self.files.dir().watch_engine_dir().map_err(|error| self.transient_error(error))?;
         Ok(store)
     }
@@ -213,7 +209,7 @@ impl StoreOpener {
         // Test that the directory is writable. This runs after the engine has opened, because opening frees
         // the space left by an interrupted compaction.
         self.files.dir().check_writable().map_err(|error| self.transient_error(error))?;
-        self.files.set_store_use(StoreUse::Unchanged).map_err(|error| self.transient_error(error))?;
+        self.files.update_member_file().map_err(|error| self.transient_error(error))?;
         let OpenedEngine { engine, loss_description, created, cleared_pages } = opened;
         if !cleared_pages.is_empty() {
             let saved = self.node_state.damage.save_and_report_records(&self.files, &cleared_pages);

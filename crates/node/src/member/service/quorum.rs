@@ -80,7 +80,6 @@ impl Quorum {
             // If the protocol has not run the request, only the local copy is known to exist.
             Err(
                 QuorumError::Unavailable
-                | QuorumError::Unsupported
                 | QuorumError::NoSpace
                 | QuorumError::ContextNotReplicated,
             ) => 1,
@@ -208,7 +207,7 @@ impl ActiveMember {
                 ServiceError::TooFewResponses { responded, required: quorum.required }
             }
             QuorumError::ContextNotReplicated => ServiceError::ContextNotReplicated,
-            QuorumError::Unavailable | QuorumError::Unsupported | QuorumError::NoSpace => {
+            QuorumError::Unavailable | QuorumError::NoSpace => {
                 let stopped =
                     self.replica.store.stop_reason().map(|reason| format!("its store has stopped: {reason}"));
                 ServiceError::NotReady { reason: stopped.unwrap_or_else(|| error.to_string()) }

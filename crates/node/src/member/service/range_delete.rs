@@ -270,8 +270,7 @@ impl RangeDelete {
             .await
         {
             Ok(unread) => Ok((unread, false)),
-            // A member of the previous release cannot list its keys for another.
-            Err(QuorumError::NoMajority(_) | QuorumError::Unsupported) => Ok((None, true)),
+            Err(QuorumError::NoMajority(_)) => Ok((None, true)),
             Err(error) => Err(member.write_read_error(quorum, error)),
         }
     }
