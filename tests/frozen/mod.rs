@@ -13,6 +13,7 @@ mod versions;
 use std::fs;
 use std::path::Path;
 
+use crate::cluster::conditions::create;
 use crate::operations::history;
 use crate::support::{
     Cluster, WAIT_TIMEOUT, build_fault_shim, mangrove, parse_json, run, run_cli, wait_until,
@@ -71,6 +72,16 @@ fn is_compatible_with_release_606bddb() {
 }
 
 #[test]
+fn is_compatible_with_release_18c883f() {
+    let cluster = start_and_verify_release(&releases::RELEASE_18C883F);
+    assert_eq!(create(cluster.api(2), "c/claimed", "second").status, 412);
+    cluster.api(1).delete("c/claimed");
+    let created = create(cluster.api(2), "c/claimed", "second");
+    let fence: u64 = created.header("mangrove-fence").unwrap().parse().unwrap();
+    assert!(fence > recorded_json(&cluster, "fence").as_u64().unwrap(), "{fence}");
+}
+
+#[test]
 fn commit_log_of_release_1f2289b_is_replayed() {
     assert_commit_logs_are_replayed(&releases::RELEASE_1F2289B);
 }
@@ -83,6 +94,11 @@ fn commit_log_of_release_72faa77_is_replayed() {
 #[test]
 fn commit_log_of_release_606bddb_is_replayed() {
     assert_commit_logs_are_replayed(&releases::RELEASE_606BDDB);
+}
+
+#[test]
+fn commit_log_of_release_18c883f_is_replayed() {
+    assert_commit_logs_are_replayed(&releases::RELEASE_18C883F);
 }
 
 fn assert_commit_logs_are_replayed(release: &Release) {
@@ -113,6 +129,12 @@ fn history_of_release_72faa77_is_listed_and_undone() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn history_of_release_606bddb_is_listed_and_undone() {
     assert_history_is_listed_and_undone(&releases::RELEASE_606BDDB);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn history_of_release_18c883f_is_listed_and_undone() {
+    assert_history_is_listed_and_undone(&releases::RELEASE_18C883F);
 }
 
 fn assert_history_is_listed_and_undone(release: &Release) {
@@ -159,6 +181,11 @@ fn agent_of_release_606bddb_keeps_its_revision_and_follows_a_rollback() {
     assert_agent_keeps_its_revision_and_follows_a_rollback(&releases::RELEASE_606BDDB);
 }
 
+#[test]
+fn agent_of_release_18c883f_keeps_its_revision_and_follows_a_rollback() {
+    assert_agent_keeps_its_revision_and_follows_a_rollback(&releases::RELEASE_18C883F);
+}
+
 fn assert_agent_keeps_its_revision_and_follows_a_rollback(release: &Release) {
     let cluster = releases::start_cluster(release);
     let bundle = |arguments: &str| {
@@ -199,8 +226,22 @@ fn follower_of_release_606bddb_serves_offline_and_then_follows() {
 }
 
 #[test]
+fn follower_of_release_18c883f_serves_offline_and_then_follows() {
+    assert_follower_serves_offline_and_then_follows(&releases::RELEASE_18C883F);
+}
+
+#[test]
 fn scoped_follower_of_release_606bddb_serves_offline_and_then_follows() {
-    let mut cluster = releases::extract_cluster(&releases::RELEASE_606BDDB);
+    assert_scoped_follower_serves_offline_and_then_follows(&releases::RELEASE_606BDDB);
+}
+
+#[test]
+fn scoped_follower_of_release_18c883f_serves_offline_and_then_follows() {
+    assert_scoped_follower_serves_offline_and_then_follows(&releases::RELEASE_18C883F);
+}
+
+fn assert_scoped_follower_serves_offline_and_then_follows(release: &Release) {
+    let mut cluster = releases::extract_cluster(release);
     let follower = cluster.add_follower("f2", &[0], &["--follow-prefix=a/"]);
     cluster.nodes[follower].start_and_wait();
     let mut expected = recorded_json(&cluster, "list.json")["items"].as_array().unwrap().clone();

@@ -16,6 +16,9 @@
 //! - `agent`, `trusted.keys`: the directory of an agent of the bundle `web`, and the key that signed both revisions.
 //!
 //! From version 0.13.0, the prefix `many/` has a quota of 1 MiB, and `f2` is a follower of the prefix `a/`.
+//!
+//! From version 0.14.1, a condition has created `c/claimed` with the fencing token in `fence`, and the keys under `c/amended/` are
+//! large values with TTL updates.
 
 use std::path::Path;
 use std::process::Command;
@@ -78,6 +81,13 @@ pub const RELEASE_606BDDB: Release = Release {
     commit: "606bddb",
     root: "9f335dbef56e9a3ece10e572456e2ce4",
     value_count: 224,
+    has_older_format: false,
+};
+/// Version 0.14.1 adds the slots of conditions, and amendments.
+pub const RELEASE_18C883F: Release = Release {
+    commit: "18c883f",
+    root: "7316f9e7c096bec6b651c4f79906cab9",
+    value_count: 234,
     has_older_format: false,
 };
 
