@@ -353,6 +353,38 @@ fn uploads_that_were_stalled_count_towards_the_share_of_requests() {
 
 #[test]
 #[ignore = "slow: .ci/run slow runs it"]
+fn waiting_writes_of_a_greedy_token_leave_the_write_queue_to_the_others() {
+    let (mut cluster, secret_file) = start_with_access_tokens(3);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.push("--requests-max=64".to_owned());
+    let redis = add_redis_ports(&mut cluster)[0];
+    cluster.nodes[0].start_and_wait();
+    let setup = Setup { api: cluster.api(0), redis, operator: operator_token(&secret_file), cluster };
+    let [greedy, other] = ["greedy", "other"].map(|name| setup.new_writer(name));
+    setup.cluster.nodes[2].pause();
+    let _waiting = Vec::from_iter((0..60).map(|number| {
+        let mut stream = TcpStream::connect(setup.api.address).unwrap();
+        let request = format!(
+            "PUT /v1/kv/greedy/{number}?w=all&timeout=20s HTTP/1.0\r\nHost: localhost\r\n\
+             Authorization: Bearer {greedy}\r\nContent-Length: 0\r\n\r\n"
+        );
+        stream.write_all(request.as_bytes()).unwrap();
+        stream
+    }));
+    setup.cluster.nodes[0]
+        .wait_log("'greedy' has reached its share of this node's requests, which is 56 of 64", 1);
+    for _ in 0..10 {
+        let response = put(setup.api, &other, Vec::new());
+        assert!(
+            response.is_success() && response.header("mangrove-degraded").is_none(),
+            "{}",
+            response.text()
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn follower_enforces_shares_too() {
     let mut setup = Setup::start(&["--followers-max=1"]);
     let [greedy, other] = ["greedy", "other"].map(|name| setup.new_token(name));

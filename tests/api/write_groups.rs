@@ -9,7 +9,8 @@ use std::thread;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, Response, WAIT_TIMEOUT, build_fault_shim, wait_until};
+use crate::redis::{add_redis_ports, wait_for_reply};
+use crate::support::{Cluster, RedisClient, Response, WAIT_TIMEOUT, build_fault_shim, wait_until};
 
 /// Starts all nodes, and returns a path. The syncs of the first node hang while that file exists.
 pub(crate) fn start_with_hanging_disk(cluster: &mut Cluster) -> PathBuf {
@@ -73,6 +74,63 @@ fn prefix_delete_spreads_although_its_client_has_disconnected() {
     let _ = client.read_to_end(&mut Vec::new());
     std::fs::remove_file(&hang_file).unwrap();
     cluster.wait_everywhere("p/k", None);
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn hung_disk_ends_all_queued_writes_and_stops_neither_heartbeats_nor_health_checks() {
+    const CLIENTS: usize = 32;
+    let mut cluster = Cluster::new(3, &[]);
+    let redis = add_redis_ports(&mut cluster)[0];
+    let hang_file = start_with_hanging_disk(&mut cluster);
+    let api = cluster.api(0);
+    let mut pipeline = RedisClient::connect(redis);
+    wait_for_reply(&mut pipeline, "SET before v", "OK");
+
+    std::fs::write(&hang_file, "").unwrap();
+    // The read splits the pipeline into two writes, of which the second is awaited only after the disk has been found to hang.
+    pipeline.send_bytes("SET a 1\r\nGET before\r\nSET b 2\r\n");
+    thread::scope(|scope| {
+        let writers = Vec::from_iter(
+            (0..CLIENTS)
+                .map(|number| scope.spawn(move || api.try_put(&format!("k{number}?timeout=20s"), "v"))),
+        );
+        for writer in writers {
+            assert_eq!(writer.join().unwrap().unwrap().status, 503);
+        }
+    });
+    let replies = [(); 3].map(|()| pipeline.read_text());
+    assert!(replies[0].contains("hangs") && replies[2].contains("hangs"), "{replies:?}");
+    assert_eq!(api.fetch("/healthz").unwrap().status, 200);
+    cluster.nodes[1].wait_view("all peers are alive", |view| view.all_peers_are("alive"));
+    cluster.api(1).put("elsewhere", "v");
+
+    std::fs::remove_file(&hang_file).unwrap();
+    cluster.nodes[0].wait_ready();
+    api.put("after?w=all", "v");
+    cluster.wait_equal_roots();
+}
+
+#[test]
+fn clients_that_race_on_one_key_lose_no_increment_and_leave_no_siblings() {
+    const CLIENTS: usize = 16;
+    const ROUNDS: usize = 10;
+    let cluster = Cluster::start(3, &[]);
+    let api = cluster.api(0);
+    let increment = || api.send(Method::PATCH, "/v1/kv/counter?incr=1", &[], "").unwrap();
+    thread::scope(|scope| {
+        for client in 0..CLIENTS {
+            scope.spawn(move || {
+                for _ in 0..ROUNDS {
+                    assert_eq!(api.put("shared", client.to_string()).header("mangrove-siblings"), Some("1"));
+                    let response = increment();
+                    assert!(response.is_success(), "{}", response.text());
+                }
+            });
+        }
+    });
+    cluster.wait_everywhere("counter", Some(&(CLIENTS * ROUNDS).to_string()));
+    cluster.wait_equal_roots();
 }
 
 #[test]

@@ -154,14 +154,14 @@ fn story_output_is_deterministic() {
         3 ●         ● 4
 
     server 4 sends the file to server 2, which replies that it already has it.
-    server 3 sends the file to server 2, which replies that it already has it.
     server 2 sends the file to server 4, which replies that it already has it.
+    server 3 sends the file to server 2, which replies that it already has it.
     server 1 sends the file to server 4, which replies that it already has it.
     All four have it.
 
     The gossip has now stopped. A server stops once it has reached all peers, or two peers that already had the
     file. If a message had been lost, a server might still lack the file, so the servers also compare their data.
-    Each keeps a Merkle tree of its files, and equal roots mean equal data. 9.9 s after the write, every pair has
+    Each keeps a Merkle tree of its files, and equal roots mean equal data. 9.8 s after the write, every pair has
     compared roots:
 
       server 1  root e6abfa71...

@@ -173,7 +173,8 @@ fn ttl_is_honored_after_clock_was_a_year_ahead() {
         (cluster.nodes[0].data_dir.join("member"), cluster.nodes[0].data_dir.join("clock"));
     let now_ms = u64::try_from(Timestamp::now().as_millisecond()).unwrap();
     let future_time = Hlc::new(now_ms + 31_536_000_000, 0);
-    let mut meta = Meta::decode(&small_file::load(&member_file).unwrap().unwrap().bytes).unwrap();
+    // A marker precedes the metadata.
+    let mut meta = Meta::decode(&small_file::load(&member_file).unwrap().unwrap().bytes[1..]).unwrap();
     (meta.stability.horizon, meta.stability.published_at) = (future_time, future_time);
     small_file::save(&member_file, FILE_FORMAT_VERSION, &meta.encode()).unwrap();
     small_file::save(&clock_file, FILE_FORMAT_VERSION, &future_time.as_u64().to_be_bytes()).unwrap();

@@ -123,7 +123,7 @@ pub struct SimulateArgs {
     #[arg(long, conflicts_with_all = ["plain_clients", "links", "nodes", "scenario"])]
     bursts: bool,
 
-    /// Let most writes read from a majority and wait for it
+    /// Let writes to one key follow each other at different members
     #[arg(long, conflicts_with_all = ["plain_clients", "links", "quotas", "nodes", "scenario"])]
     majorities: bool,
 

@@ -13,7 +13,6 @@ use model::NodeId;
 use serde::{Deserialize, Serialize};
 use storage::Seq;
 
-
 /// The shortest interval between two probes, and between two unasked receipts.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A link is slow if a receipt takes this much longer than two round trips.

@@ -11,7 +11,7 @@ const DIGEST_CHECK_VERSION: u8 = 1;
 /// The first byte of an encoded [`DigestCheck`] with a tracing span.
 const DIGEST_CHECK_TRACED_VERSION: u8 = 2;
 
-/// The maximum size of a [group](crate::policy::write_groups) of writes. Its frame is small enough to overtake a backlog.
+/// The maximum size of a *group*, a batch for which clients wait. Its frame is small enough to overtake a backlog.
 pub const GROUP_BYTES_MAX: usize = 12 << 10;
 
 /// Returns the approximate size of a write in a frame.
@@ -19,8 +19,17 @@ pub fn write_bytes(key: &Key, entry: &Entry) -> usize {
     key.as_bytes().len() + entry.estimated_size()
 }
 
+/// Returns whether a write can travel in a batch. Any other needs a request of its own, which can carry a patch or start a
+/// session.
+pub fn fits_batch(key: &Key, entry: &Entry, store: &Store) -> bool {
+    write_bytes(key, entry) <= GROUP_BYTES_MAX && store.find_edit(key, entry).is_none()
+}
+
+/// The final results of some keys of a request, each with the position of its key.
+pub type KeyResults = Vec<(usize, Result<(), QuorumError>)>;
+
 /// Returns the approximate size of a key and its context in a frame.
-pub(crate) fn context_bytes(key: &Key, context: &Context) -> usize {
+pub fn context_bytes(key: &Key, context: &Context) -> usize {
     /// The encoded size of a writer with its timestamp.
     const DOT_BYTES: usize = 18;
     key.as_bytes().len() + (1 + context.writer_count()) * DOT_BYTES

@@ -9,14 +9,16 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::core::{CoreConfig, CoreResponse, Event, QuorumRead, QuorumWrite, ReplyId, ServingState, Status};
+use gossip::core::{CoreConfig, CoreResponse, Event, QuorumBatch, QuorumRead, ReplyId, ServingState, Status};
 use gossip::meta::Meta;
+use gossip::quorum::BatchItems;
 use gossip::quorum::QuorumError;
 use gossip::stability::{BehindReason, floor_to_step};
 use model::{Context, Hlc, HowMany, Key, NodeId};
 use rand::RngExt;
 use storage::{Batch, Engine, MemoryEngine, Space, ValuePart};
 
+use crate::quorum::write_response;
 use crate::support::{TestCluster, id, key, sessions_only};
 
 fn secs(n: u64) -> Duration {
@@ -514,10 +516,16 @@ fn node_with_lost_writes_counts_for_write_but_not_read_quorum() {
     ));
     let (reply, k, timeout) = (ReplyId(2), key("k"), secs(2));
     let entry = cluster.get(id(1), &k).unwrap();
-    let request = QuorumWrite { reply, key: k, entry, quorum: HowMany::Quorum, timeout, trace: None };
-    cluster.handle_event(id(1), Event::QuorumWrite(Box::new(request)));
+    let request = QuorumBatch {
+        reply,
+        items: BatchItems::Writes(vec![(k, entry)]),
+        quorum: HowMany::Quorum,
+        timeout,
+        trace: None,
+    };
+    cluster.handle_event(id(1), Event::QuorumBatch(Box::new(request)));
     cluster.run_for(secs(1));
-    assert_eq!(cluster.nodes.get_mut(&id(1)).unwrap().responses.pop(), Some(CoreResponse::Write(Ok(()))));
+    assert_eq!(cluster.nodes.get_mut(&id(1)).unwrap().responses.pop(), write_response(Ok(())));
     // The node counts toward read quorums again once it has recovered all its data.
     cluster.restart(id(2));
     cluster.run_for(secs(5));

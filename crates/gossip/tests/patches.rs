@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gossip::core::{CoreConfig, CoreResponse, Event};
+use gossip::core::{CoreConfig, Event};
 use gossip::wire::{self, Frame, Rumor};
 use model::{Dot, Entry, Patch};
 use rand::RngExt;
@@ -10,13 +10,13 @@ use test_support::fuzz::patch::{example, fuzz_patch};
 use test_support::golden::GoldenFile;
 use test_support::hashes::{extend_ttl, remove_field, set_field};
 
+use crate::quorum::write_response;
 use crate::quorum::{no_replication, replicate_entry, start_quorum_read, start_quorum_write, take_response};
 use crate::support::{TestCluster, id, key, rumors_only};
 
 const MS: Duration = Duration::from_millis(1);
 /// The hash is a little larger than this on the wire.
 const HASH_BYTES: u64 = 30_000;
-const WRITTEN: Option<CoreResponse> = Some(CoreResponse::Write(Ok(())));
 
 /// Starts members that all have the same hash of 200 fields.
 fn start(members: u64, config: CoreConfig) -> TestCluster {
@@ -145,7 +145,7 @@ fn entry_that_exceeds_a_frame_is_patched() {
     assert!(cost(&mut cluster, |cluster| push(cluster, 1)) < 1_000);
     edit(&cluster, 1, extend_ttl);
     assert!(cost(&mut cluster, |cluster| start_quorum_write(cluster, id(1), &key("h"), 2)) < 1_000);
-    assert_eq!(take_response(&mut cluster, id(1)), WRITTEN);
+    assert_eq!(take_response(&mut cluster, id(1)), write_response(Ok(())));
 }
 
 /// Runs `action` while the frames for member 2 are held back, and then delivers them. Returns their size.
@@ -184,7 +184,7 @@ fn quorum_write_reaches_a_replica_without_the_key() {
             cost(&mut cluster, |cluster| start_quorum_write(cluster, id(1), &key("h"), quorum)) / HASH_BYTES,
             1
         );
-        assert_eq!(take_response(&mut cluster, id(1)), WRITTEN);
+        assert_eq!(take_response(&mut cluster, id(1)), write_response(Ok(())));
     }
 }
 
@@ -199,7 +199,7 @@ fn retries_of_a_quorum_write_repeat_the_value_only_if_it_was_lost() {
             cluster.run_for(800 * MS);
         });
         assert_eq!((delayed_bytes as u64 + cost(&mut cluster, |_| {})) / 50_000, 1);
-        assert_eq!(take_response(&mut cluster, id(1)), WRITTEN);
+        assert_eq!(take_response(&mut cluster, id(1)), write_response(Ok(())));
     }
 }
 

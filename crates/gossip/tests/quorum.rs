@@ -4,9 +4,10 @@ use std::num::{NonZeroU16, NonZeroU64, NonZeroU128};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::core::{CoreConfig, CoreResponse, Event, QuorumRead, QuorumWrite, ReplyId};
+use gossip::core::{CoreConfig, CoreResponse, Event, QuorumBatch, QuorumRead, ReplyId};
 use gossip::liveness::LivenessState;
 use gossip::membership::Addition;
+use gossip::quorum::BatchItems;
 use gossip::quorum::{DigestCheck, KeyOperation, KeyRequest, KeyResponse, QuorumError, entry_digest};
 use gossip::repair::session::{OpenRequest, SessionFrame, SessionId, StabilityInfo};
 use gossip::wire::Frame;
@@ -43,15 +44,19 @@ pub fn start_quorum_write(cluster: &mut TestCluster, node: NodeId, k: &Key, requ
 }
 
 pub fn replicate_entry(cluster: &mut TestCluster, node: NodeId, k: &Key, entry: Entry, required: u16) {
-    let request = QuorumWrite {
+    let request = QuorumBatch {
         reply: ReplyId(7),
-        key: k.clone(),
-        entry,
+        items: BatchItems::Writes(vec![(k.clone(), entry)]),
         quorum: quorum_of(required),
         timeout: SECOND,
         trace: None,
     };
-    cluster.handle_event(node, Event::QuorumWrite(Box::new(request)));
+    cluster.handle_event(node, Event::QuorumBatch(Box::new(request)));
+}
+
+/// Returns the response to a write of one key.
+pub fn write_response(result: Result<(), QuorumError>) -> Option<CoreResponse> {
+    Some(CoreResponse::Batch(vec![(0, result)]))
 }
 
 pub fn start_quorum_read(
@@ -91,7 +96,7 @@ fn write_completes_once_enough_members_have_flushed_it() {
     start_quorum_write(&mut cluster, id(1), &k, 3);
     assert_eq!(take_response(&mut cluster, id(1)), None, "no replica has responded yet");
     cluster.run_for(SECOND / 100);
-    assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::Write(Ok(()))));
+    assert_eq!(take_response(&mut cluster, id(1)), write_response(Ok(())));
     for member in [2, 3] {
         cluster.kill(id(member));
         cluster.restart(id(member));
@@ -109,10 +114,7 @@ fn timed_out_write_reports_replica_count_and_stays_stored() {
     cluster.run_for(SECOND - SECOND / 100);
     assert_eq!(take_response(&mut cluster, id(1)), None);
     cluster.run_for(SECOND / 50);
-    assert_eq!(
-        take_response(&mut cluster, id(1)),
-        Some(CoreResponse::Write(Err(QuorumError::TooFewResponses(1))))
-    );
+    assert_eq!(take_response(&mut cluster, id(1)), write_response(Err(QuorumError::TooFewResponses(1))));
     assert_eq!(cluster.values(id(1), &k), ["v"]);
 
     // The coordinator retries, so the write succeeds after a brief partition.
@@ -120,7 +122,7 @@ fn timed_out_write_reports_replica_count_and_stays_stored() {
     cluster.run_for(SECOND / 5);
     cluster.partitioned.clear();
     cluster.run_for(SECOND / 2);
-    assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::Write(Ok(()))));
+    assert_eq!(take_response(&mut cluster, id(1)), write_response(Ok(())));
 }
 
 /// A leaving member may hand over to a member that already has the write, which would leave one copy too few.
@@ -135,7 +137,7 @@ fn copy_of_an_expired_value_is_confirmed_by_members_that_have_collected_it() {
     assert_eq!(cluster.get(id(2), &k), None);
     replicate_entry(&mut cluster, id(1), &k, entry, 3);
     cluster.run_for(SECOND / 100);
-    assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::Write(Ok(()))));
+    assert_eq!(take_response(&mut cluster, id(1)), write_response(Ok(())));
     assert_eq!(cluster.get(id(2), &k), None);
 }
 
@@ -152,14 +154,12 @@ fn leaving_member_does_not_count_toward_write_quorum() {
     cluster.run_for(Duration::from_micros(600));
     let members = &cluster.nodes[&id(1)].status.as_ref().unwrap().members;
     assert!(members.iter().any(|member| member.id == id(2) && member.leaving));
-    let stored = KeyResponse::Stored;
-    let frame =
-        Frame::KeyResponse { request_id: last_request_id(&cluster), watermark: Hlc::ZERO, response: stored };
+    let frame = confirmation(last_request_id(&cluster));
     cluster.inject_frame(id(3), id(1), frame);
     assert_eq!(take_response(&mut cluster, id(1)), None, "one of the three replicas is leaving");
     cluster.partitioned.clear();
     cluster.run_for(SECOND / 2);
-    assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::Write(Ok(()))));
+    assert_eq!(take_response(&mut cluster, id(1)), write_response(Ok(())));
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn oversized_entry_is_written_and_read_through_session() {
     cluster.put(id(2), &other_key, &large_value, None);
     start_quorum_write(&mut cluster, id(1), &k, 2);
     cluster.run_for(SECOND);
-    assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::Write(Ok(()))));
+    assert_eq!(take_response(&mut cluster, id(1)), write_response(Ok(())));
     assert!(cluster.values(id(2), &k) == std::slice::from_ref(&large_value));
     cluster.put(id(2), &other_key, &(large_value.clone() + "w"), None);
     start_quorum_read(&mut cluster, id(1), &other_key, 2, None);
@@ -286,13 +286,18 @@ fn behind_node_rejects_replica_reads_and_writes() {
     assert!(cluster.values(id(2), &k).is_empty());
 }
 
-/// Returns the ID of the latest key request sent to the impersonated member.
+/// Returns the ID of the latest request sent to the impersonated member.
 fn last_request_id(cluster: &TestCluster) -> u64 {
     let request_id_of = |(_, frame): &(NodeId, Frame)| match frame {
         Frame::KeyRequest(request) => Some(request.request_id),
+        Frame::BatchRequest(request) => Some(request.request_id),
         _ => None,
     };
     cluster.intercepted.iter().rev().find_map(request_id_of).unwrap()
+}
+
+fn confirmation(request_id: u64) -> Frame {
+    Frame::BatchResponse { request_id, watermark: Hlc::ZERO, confirmed: vec![true] }
 }
 
 /// While a read is in flight, the coordinator learns of a watermark above all its data, as happens after a
@@ -346,26 +351,10 @@ fn ignores_response_to_previous_incarnation() {
     cluster.put(id(1), &k, "w", None);
     start_quorum_write(&mut cluster, id(1), &k, 2);
     let new_request_id = last_request_id(&cluster);
-    cluster.inject_frame(
-        id(2),
-        id(1),
-        Frame::KeyResponse {
-            request_id: old_request_id,
-            watermark: Hlc::ZERO,
-            response: KeyResponse::Stored,
-        },
-    );
+    cluster.inject_frame(id(2), id(1), confirmation(old_request_id));
     assert_eq!(take_response(&mut cluster, id(1)), None);
-    cluster.inject_frame(
-        id(2),
-        id(1),
-        Frame::KeyResponse {
-            request_id: new_request_id,
-            watermark: Hlc::ZERO,
-            response: KeyResponse::Stored,
-        },
-    );
-    assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::Write(Ok(()))));
+    cluster.inject_frame(id(2), id(1), confirmation(new_request_id));
+    assert_eq!(take_response(&mut cluster, id(1)), write_response(Ok(())));
 }
 
 #[test]
@@ -379,8 +368,16 @@ fn pending_requests_are_bounded_and_cancellable() {
         (pending.count, pending.limit)
     };
     let limit = pending_requests(&cluster).1;
-    for _ in 0..limit {
-        start_quorum_read(&mut cluster, id(1), &k, 2, None);
+    for number in 0..limit as u64 {
+        let read = QuorumRead {
+            reply: ReplyId(number),
+            key: k.clone(),
+            client_context: None,
+            quorum: quorum_of(2),
+            timeout: SECOND,
+            trace: None,
+        };
+        cluster.handle_event(id(1), Event::QuorumRead(Box::new(read)));
     }
     assert_eq!((pending_requests(&cluster).0, take_response(&mut cluster, id(1))), (limit, None));
     start_quorum_read(&mut cluster, id(1), &k, 2, None);
@@ -487,15 +484,14 @@ fn member_that_joins_during_write_does_not_count() {
     cluster.partitioned.extend([id(2), id(3)]);
     cluster.put(id(1), &k, "v", None);
     let entry = cluster.get(id(1), &k).unwrap();
-    let request = QuorumWrite {
+    let request = QuorumBatch {
         reply: ReplyId(7),
-        key: k.clone(),
-        entry,
+        items: BatchItems::Writes(vec![(k.clone(), entry)]),
         quorum: HowMany::Quorum,
         timeout: 4 * SECOND,
         trace: None,
     };
-    cluster.handle_event(id(1), Event::QuorumWrite(Box::new(request)));
+    cluster.handle_event(id(1), Event::QuorumBatch(Box::new(request)));
     let mut meta = cluster.nodes[&id(1)].meta.clone();
     (meta.node, meta.name) = (id(4), "n4".to_owned());
     let added_at =
@@ -511,8 +507,5 @@ fn member_that_joins_during_write_does_not_count() {
     assert_eq!((status.members.len(), joined.state), (4, LivenessState::Alive));
     assert_eq!(take_response(&mut cluster, id(1)), None);
     cluster.run_for(2 * SECOND);
-    assert_eq!(
-        take_response(&mut cluster, id(1)),
-        Some(CoreResponse::Write(Err(QuorumError::TooFewResponses(1))))
-    );
+    assert_eq!(take_response(&mut cluster, id(1)), write_response(Err(QuorumError::TooFewResponses(1))));
 }

@@ -36,10 +36,13 @@ fn write(cluster: &mut TestCluster, count: usize, quorum: HowMany) {
 
 fn results_after(cluster: &mut TestCluster, millis: u32) -> Vec<Result<(), QuorumError>> {
     cluster.run_for(millis * MS);
-    match cluster.nodes.get_mut(&id(1)).unwrap().responses.pop() {
-        Some(CoreResponse::Batch(results)) => results,
-        _ => Vec::new(),
+    let mut results = Vec::new();
+    for response in cluster.nodes.get_mut(&id(1)).unwrap().responses.drain(..) {
+        let CoreResponse::Batch(part) = response else { panic!("{response:?}") };
+        results.extend(part);
     }
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 /// Returns the ID and the key count of each batch that the impersonated member has received.
@@ -108,7 +111,7 @@ fn refusing_replica_gets_the_items_only_as_often_as_the_backoff_allows() {
 fn only_confirmed_keys_succeed() {
     let failed = Err(QuorumError::TooFewResponses(2));
     for (confirmed, millis, expected) in [
-        (vec![true, false], 1, [Ok(()), failed]),
+        (vec![true, false], 2_000, [Ok(()), failed]),
         (vec![true], 2_000, [failed; 2]),
         (vec![true; 3], 2_000, [failed; 2]),
     ] {
@@ -129,7 +132,7 @@ fn only_confirmed_keys_succeed() {
 fn later_write_on_one_replica_leaves_its_digest_unconfirmed() {
     let mut cluster = connected_cluster();
     write(&mut cluster, 2, HowMany::All);
-    cluster.run_for(MS);
+    assert_eq!(results_after(&mut cluster, 1), [Ok(()); 2]);
     cluster.put_without_rumor(id(3), &key("k1"), "later", None);
     let digest =
         |name| (key(name), entry_digest(&key(name), cluster.get(id(1), &key(name)).as_ref(), &DIGEST_KEY));
@@ -158,11 +161,35 @@ fn read_fetches_newer_entries_in_one_round_trip() {
 }
 
 #[test]
-fn read_leaves_a_large_entry_to_a_single_request() {
+fn large_entry_is_read_by_itself_and_delays_no_other_key() {
     let mut cluster = connected_cluster();
     cluster.put_without_rumor(id(2), &key("large"), &"x".repeat(40_000), None);
     read(&mut cluster, &["large", "absent"]);
-    assert_eq!(results_after(&mut cluster, 1), [Err(QuorumError::TooFewResponses(2)), Ok(())]);
+    cluster.run_for(10 * MS);
+    let responses = [1, 0].map(|index| CoreResponse::Batch(vec![(index, Ok(()))]));
+    assert_eq!(cluster.nodes[&id(1)].responses, responses);
+    assert_eq!(cluster.get(id(1), &key("large")), cluster.get(id(2), &key("large")));
+}
+
+#[test]
+fn refused_keys_of_one_batch_do_not_hold_back_another() {
+    let mut cluster = connected_cluster();
+    cluster.impersonated = Some(id(3));
+    write(&mut cluster, 500, HowMany::All);
+    let request_id = take_requests(&mut cluster).0[0];
+    let confirmed = vec![false; 500];
+    cluster.inject_frame(id(3), id(1), Frame::BatchResponse { request_id, watermark: Hlc::ZERO, confirmed });
+    cluster.run_for(20 * MS);
+    let single_count =
+        cluster.intercepted.iter().filter(|(_, frame)| matches!(frame, Frame::KeyRequest(_))).count();
+    assert!((1..500).contains(&single_count), "{single_count}");
+
+    cluster.put_without_rumor(id(2), &key("large"), &"x".repeat(40_000), None);
+    let items = BatchItems::Reads(vec![(key("large"), Context::default())]);
+    let batch =
+        QuorumBatch { reply: ReplyId(8), items, quorum: HowMany::Quorum, timeout: 2_000 * MS, trace: None };
+    cluster.handle_event(id(1), Event::QuorumBatch(Box::new(batch)));
+    assert_eq!(results_after(&mut cluster, 200), [Ok(())]);
 }
 
 #[test]

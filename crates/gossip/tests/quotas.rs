@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use gossip::clock::Now;
 use gossip::core::TimeSource;
-use model::{Action, ClientContext, Entry, Hlc, Key, Operation, Preconditions, WriterId};
+use model::{Action, ClientContext, Entry, Hlc, Key, Operation, WriterId};
 use requests::coordinator::{WriteLimitError, WriteLimits};
+use requests::operations::EntryEditor;
 use requests::operations::OperationError;
 use requests::quotas::{Quotas, quota_key};
 use requests::{ServingSnapshot, WriteCoordinator, WriteOp, WriteRejection};
@@ -58,11 +59,10 @@ impl Member {
         op: &WriteOp,
         context: Option<&ClientContext>,
     ) -> Result<Entry, WriteLimitError> {
-        match self
-            .with_coordinator(|coordinator| coordinator.write(key, op, context, &Preconditions::default()))
-        {
-            Ok(outcome) => Ok(outcome.updated.entry),
-            Err(UpdateError::Rejected(WriteRejection::LimitExceeded(error))) => Err(error),
+        let edit = |entry, editor: &EntryEditor<'_>| Ok(editor.apply_plain(entry, op, context)?.0);
+        match self.with_coordinator(|coordinator| coordinator.edit_group([(key, edit)])).unwrap().remove(0) {
+            Ok(updated) => Ok(updated.entry),
+            Err(WriteRejection::LimitExceeded(error)) => Err(error),
             Err(error) => panic!("{error:?}"),
         }
     }

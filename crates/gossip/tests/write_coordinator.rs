@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use gossip::clock::Now;
 use gossip::core::TimeSource;
-use model::{Action, Dot, Entry, Hlc, Preconditions, WriterId};
+use model::{Action, Dot, Entry, Hlc, WriterId};
 use requests::coordinator::WriteLimits;
+use requests::operations::EntryEditor;
 use requests::{ServingSnapshot, WriteCoordinator, WriteOp, WriteRejection};
-use storage::{GcBounds, MemoryEngine, Store, UpdateError};
+use storage::{GcBounds, MemoryEngine, Store};
 
 use crate::support::{DIGEST_KEY, TestClock, key};
 
@@ -18,13 +19,14 @@ const HOUR_MS: u64 = 3_600_000;
 /// A restored node with a slow clock can receive an entry whose floor is a watermark that it has not learned yet.
 #[test]
 fn a_write_survives_the_merge_with_a_floor_that_is_ahead_of_the_clock() {
-    type Write = fn(&WriteCoordinator<'_>) -> Result<Entry, UpdateError<WriteRejection>>;
-    let put: Write = |coordinator| {
+    type Write = fn(Entry, &EntryEditor<'_>) -> Result<Option<Entry>, WriteRejection>;
+    let put: Write = |entry, editor| {
         let put = WriteOp::Put { value: "v".into(), content_type: None, ttl: None, add_as_sibling: false };
-        Ok(coordinator.write(&key("k"), &put, None, &Preconditions::default())?.updated.entry)
+        Ok(editor.apply_plain(entry, &put, None)?.0)
     };
-    let add_element: Write = |coordinator| {
-        Ok(coordinator.run_operation(&key("k"), &Action::AddElements(vec!["v".into()]).into())?.entry)
+    let add_element: Write = |mut entry, editor| {
+        editor.try_apply(&mut entry, &Action::AddElements(vec!["v".into()]).into())?.unwrap();
+        Ok(Some(entry))
     };
     for write in [put, add_element] {
         let mut remote = Entry::default();
@@ -45,12 +47,14 @@ fn a_write_survives_the_merge_with_a_floor_that_is_ahead_of_the_clock() {
             quotas: &requests::quotas::Quotas::new(&store),
             snapshot: ServingSnapshot::default(),
         };
-        let written = write(&coordinator).or_else(|_| {
+        let key = key("k");
+        let attempt = || coordinator.edit_group([(&key, write)]).unwrap().remove(0);
+        let written = attempt().or_else(|_| {
             // This extends the clock's reservation, as the node does before it retries.
             clock.tick(WALL_MS);
-            write(&coordinator)
+            attempt()
         });
-        remote.merge(&written.unwrap());
+        remote.merge(&written.unwrap().entry);
         let [sibling] = remote.siblings() else { panic!("the write was lost: {remote:?}") };
         assert!(sibling.dot() < delete, "the clock must not follow the timestamps of a fast writer");
     }

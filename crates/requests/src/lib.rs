@@ -1,13 +1,10 @@
 //! Handles client requests: whether to serve them, how many members must take part, and how to
 //! apply a write.
 //!
-//! [`WriteCoordinator::write`] makes one attempt to update the stored entry under the store's lock. The
-//! attempt fails if the clock has reached its persisted upper bound (its *reservation*). The caller then
-//! persists a higher bound and retries. After a successful attempt, the caller must still make the write
-//! durable and replicate it.
-//!
 //! | module | contents |
 //! |---|---|
+//! | [`pipeline`] | the steps of every write, in their order |
+//! | [`plain_write`] | a put or a delete |
 //! | [`operations`] | [`EntryEditor`], through which every write of every protocol changes an entry |
 //! | [`transaction`] | applying operations to several keys, either all or none |
 //! | [`decided`] | applying the conditional writes that a majority decides |
@@ -28,6 +25,8 @@ pub mod decided;
 pub mod import;
 pub mod locks;
 pub mod operations;
+pub mod pipeline;
+pub mod plain_write;
 pub mod quotas;
 pub mod reads;
 pub mod recovery;
@@ -48,7 +47,7 @@ use gossip::rules::{Rule, Rules};
 use model::{
     ClientContext, Dot, Entry, Expiry, Hlc, HowMany, Key, Operation, Outcome, Preconditions, Tags, WriterId,
 };
-use storage::{GcBounds, PerKey, Store, StoreError, UpdateError, UpdateOutcome};
+use storage::{GcBounds, PerKey, Store, StoreError, UpdateOutcome};
 use thiserror::Error;
 
 use self::coordinator::{WriteLimitError, WriteLimits};
@@ -76,11 +75,19 @@ pub struct ServingSnapshot {
     pub node_writer: u64,
     /// The first timestamp of this run of the node.
     pub started_at: Hlc,
-    /// Whether the siblings that seem expired are known to be so. A member with peers sets this after a read that
-    /// [confirms it](gossip::policy::write_reads::confirms_expiry).
+    /// Whether the siblings that seem expired are known to be so. A member with peers sets this after a read from a
+    /// majority.
     pub is_expiry_confirmed: bool,
     /// Whether this node decides conditions by itself, because it is the only member.
     pub is_sole_voter: bool,
+}
+
+impl ServingSnapshot {
+    /// Returns the snapshot for a request that a majority decides, which includes a read from that majority.
+    #[must_use]
+    pub fn for_decision(self, status: &Status) -> Self {
+        Self { is_expiry_confirmed: !status.is_clock_ahead_of_a_peer, ..self }
+    }
 }
 
 /// Returns the snapshot under which to serve a request, or `None` if the node must reject it.
@@ -188,21 +195,12 @@ pub struct WriteCoordinator<'a> {
     pub snapshot: ServingSnapshot,
 }
 
-/// The result of a successful write.
-#[derive(Debug)]
-pub struct WriteOutcome {
-    /// The updated entry, and the sequence number that must be durable before the write is acknowledged.
-    pub updated: UpdateOutcome,
+/// What a put or a delete has done to an entry.
+#[derive(Clone, Copy, Debug)]
+pub struct PlainWriteEffect {
     /// Whether the key had no visible value before the write.
     pub created: bool,
     /// The dot assigned to the write. It is unused if a delete had nothing to remove.
-    pub dot: Dot,
-}
-
-/// What a put or a delete has done to an entry. The fields are those of [`WriteOutcome`].
-#[derive(Clone, Copy, Debug)]
-pub struct PlainWriteEffect {
-    pub created: bool,
     pub dot: Dot,
 }
 
@@ -320,61 +318,7 @@ impl EntryEditor<'_> {
 }
 
 impl WriteCoordinator<'_> {
-    /// Applies `operation` to `key` if the preconditions hold.
-    ///
-    /// # Errors
-    /// Returns an error if the store fails or if the write is rejected with a [`WriteRejection`].
-    pub fn write(
-        &self,
-        key: &Key,
-        operation: &WriteOp,
-        client_context: Option<&ClientContext>,
-        conditions: &Preconditions,
-    ) -> Result<WriteOutcome, UpdateError<WriteRejection>> {
-        let mut effect =
-            PlainWriteEffect { created: false, dot: Dot { hlc: Hlc::ZERO, writer: self.incarnation } };
-        let updated = self.edit(key, conditions, |stored_entry, editor| {
-            let (entry, write_effect) = editor.apply_plain(stored_entry, operation, client_context)?;
-            effect = write_effect;
-            Ok(entry)
-        })?;
-        Ok(WriteOutcome { updated, created: effect.created, dot: effect.dot })
-    }
-
-    /// Applies `operation` to `key`. If the operation itself fails, the entry is unchanged.
-    ///
-    /// # Errors
-    /// Returns an error if the store fails, or if the clock needs a reservation.
-    pub fn run_operation(
-        &self,
-        key: &Key,
-        operation: &Operation,
-    ) -> Result<UpdateOutcome, UpdateError<WriteRejection>> {
-        self.edit(key, &Preconditions::default(), |mut entry, editor| {
-            editor.try_apply(&mut entry, operation).map(|_| Some(entry))
-        })
-    }
-
-    /// Calls `edit` with the stored entry under the store's write lock, if the preconditions hold.
-    ///
-    /// # Errors
-    /// Returns an error if the store fails, if a precondition fails, or if `edit` does.
-    pub fn edit(
-        &self,
-        key: &Key,
-        conditions: &Preconditions,
-        edit: impl FnOnce(Entry, &EntryEditor<'_>) -> Result<Option<Entry>, WriteRejection>,
-    ) -> Result<UpdateOutcome, UpdateError<WriteRejection>> {
-        let quotas = self.begin_quota_transaction()?;
-        self.store.update(key, |entry| {
-            let editor = EntryEditor { quotas: quotas.check_for(key), ..self.editor() };
-            let spared_dots = &editor.unmatched_dots(conditions, &entry);
-            let editor = EntryEditor { spared_dots, ..editor };
-            edit(editor.require(conditions, entry)?, &editor)
-        })
-    }
-
-    /// Like [`Self::edit`] without preconditions, for a group of keys as in [`Store::update_group`]. A key that needs a
+    /// Calls each edit with its key's stored entry under the store's write lock, as in [`Store::update_group`]. A key that needs a
     /// reservation gives all later keys the same rejection, so that a retry keeps their order.
     ///
     /// # Errors

@@ -15,23 +15,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::core::{ServingState, Status};
-use gossip::policy::write_reads::must_replicate;
-use model::{
-    ClientContext, ClusterId, Dot, Entry, Expiry, Hash, HowMany, Key, Preconditions, Sibling, Tags,
-    context_token,
-};
+use model::{ClientContext, ClusterId, Dot, Entry, Expiry, Hash, HowMany, Key, Preconditions, Sibling, Tags};
 use requests::context_tokens::context_after_write;
-use requests::{AccessKind, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, serving_snapshot};
-use storage::{UpdateError, UpdateOutcome};
+use requests::plain_write::PlainWrite;
+use requests::{AccessKind, WriteOp, serving_snapshot};
+use storage::UpdateOutcome;
 
 use crate::decisions::DecidedOp;
 use crate::exemption::Exemption;
-use crate::host::{HostId, Waiter};
+use crate::host::HostId;
 use crate::ledger::{Author, ClientDelete, LedgerWrite, sibling_fields};
-use crate::quorum::ReplicationRequirement;
 use crate::reads::{membership_hash, mint_context_token};
 use crate::typed::TypedOp;
 use crate::world::World;
+use crate::writes::Change;
 
 /// The number of recent context tokens that the simulated clients retain.
 const CONTEXT_TOKENS_MAX: usize = 16;
@@ -162,14 +159,6 @@ impl World {
         let key = context_token
             .as_ref()
             .map_or_else(|| key(op.key_number), |context_token| context_token.key.clone());
-        if self.writes_read_first {
-            self.read_and_execute(op, key, context_token);
-        } else {
-            self.execute_on_key(op, key, context_token);
-        }
-    }
-
-    pub(crate) fn execute_on_key(&mut self, op: Op, key: Key, context_token: Option<ReceivedContextToken>) {
         let request = OpRequest {
             host: op.host,
             key: &key,
@@ -177,22 +166,7 @@ impl World {
             options: op.options,
         };
         let all_siblings = op.kind == OpKind::GetAll;
-        let quota_observation = self.observe_quotas(&op, &key);
         let result = match op.kind {
-            OpKind::Put(value_number) => {
-                self.put_with_options(request, value_number.to_string().into(), None)
-            }
-            OpKind::PutWithTtl(value_number, ttl) => {
-                self.put_with_options(request, value_number.to_string().into(), Some(ttl))
-            }
-            OpKind::PutLarge(value_number, zero_count) => {
-                let mut value = vec![b'0'; zero_count as usize];
-                value.extend(value_number.to_string().bytes());
-                self.put_with_options(request, value.into(), None)
-            }
-            OpKind::PutBatch(first_value, count) => self.put_batch(request, first_value, count),
-            OpKind::Delete => self.delete_with_options(request),
-            OpKind::Typed(typed_op) => self.execute_typed_op(request, typed_op),
             OpKind::Decided(op) => {
                 self.decide(request, op).map_or_else(|refusal| *refusal, |_| OpResult::Pending)
             }
@@ -201,11 +175,14 @@ impl World {
                 self.get_with_options(request, all_siblings)
             }
             OpKind::Get | OpKind::GetAll => self.get(op.host, &key, all_siblings),
+            kind => {
+                if kind == OpKind::Delete {
+                    self.check_caught_up(op.host, &key);
+                }
+                self.start_write(request, Some(kind), changes_of(kind, &key))
+            }
         };
         self.trace.log(self.now, || format!("client {op:?} {key}: {result}"));
-        if let Some(before) = quota_observation {
-            self.check_quotas(before);
-        }
         if let OpResult::Read(_, Some(context_token)) = result {
             self.remember_context_token(context_token);
         }
@@ -232,7 +209,7 @@ impl World {
             return Some("no member is running on the host".into());
         };
         let access_kind = if is_write { AccessKind::Write } else { AccessKind::Read };
-        match &member.status {
+        match member.status.as_deref() {
             None => Some("starting".into()),
             // A real node would accept the request, and its store would then reject the write.
             Some(Status { serving: ServingState::StoreFailed(reason), .. }) if is_write => {
@@ -273,12 +250,7 @@ impl World {
         value: Bytes,
         ttl: Option<Duration>,
     ) -> OpResult {
-        let write_op = WriteOp::Put { value: value.clone(), content_type: None, ttl, add_as_sibling: false };
-        let result = self.coordinate_write(request, &write_op);
-        if let OpResult::RequirementUnmet(_) = result {
-            self.record_rejected_value(request, value);
-        }
-        result
+        self.start_write(request, None, vec![(request.key.clone(), put(value, ttl))])
     }
 
     /// Deletes a key.
@@ -295,51 +267,42 @@ impl World {
     pub fn delete_with_options(&mut self, request: OpRequest<'_>) -> OpResult {
         // If all other members had a write to this key when the node started, the node must have it by now.
         self.check_caught_up(request.host, request.key);
-        self.coordinate_write(request, &WriteOp::Delete)
+        self.start_write(request, None, vec![(request.key.clone(), Change::Plain(WriteOp::Delete))])
     }
 
-    fn coordinate_write(&mut self, request: OpRequest<'_>, write_op: &WriteOp) -> OpResult {
-        let (OpRequest { host, key, options, .. }, conditions) = (request, request_conditions(request));
-        let is_put = matches!(write_op, WriteOp::Put { .. });
-        let context_token = request.sent_context_token();
-        self.stats.requests += 1;
-        if let Some(reason) = self.refusal_reason(host, /* is_write */ true) {
-            return OpResult::Refused(reason);
-        }
-        let required_members = match self.required_members(host, options) {
-            Ok(required_members) => required_members,
-            Err(error) => return OpResult::RequirementUnmet(error.to_string()),
-        };
-        let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return no_member_running() };
-        let cluster = member.cluster;
-        let verify_token = |context_token: &ReceivedContextToken| {
-            context_token::verify(&member.context_token_key, &cluster, key, &context_token.encoded)
-        };
-        let client_context = match context_token.map(verify_token).transpose() {
-            Ok(client_context) => client_context,
-            Err(error) => return OpResult::Refused(error.to_string()),
-        };
-        let write = |coordinator: &WriteCoordinator<'_>| {
-            coordinator.write(key, write_op, client_context.as_ref(), &conditions)
-        };
-        let (WriteOutcome { updated, dot, .. }, previous) = match self.apply_write(host, key, write) {
-            Ok(outcome) => outcome,
-            Err(rejection) => return *rejection,
-        };
-        let previous_dots = self.dots_replaced_without_token(host, &previous, &conditions);
-        let entry = &updated.entry;
+    /// Returns the context token of the response to a put or a delete, if the clients keep those.
+    pub(crate) fn token_after_write(
+        &self,
+        host: HostId,
+        key: &Key,
+        op: &WriteOp,
+        dot: Dot,
+        entry: &Entry,
+    ) -> Option<ReceivedContextToken> {
         // A real client never gets a token for a reserved key, such as a quota.
-        if self.retain_context_tokens_from_writes && !key.is_reserved() {
-            // The client knows only the sibling that it has just put.
-            let own_dots = if is_put { vec![dot] } else { Vec::new() };
-            let context_token = self.hosts.get(&host).and_then(|h| h.member()).and_then(|member| {
-                let context = context_after_write(entry, &own_dots, membership_hash(member))?;
-                Some(mint_context_token(member, key, entry, &context, own_dots.into_iter().collect()))
-            });
-            // `record_write` below gives this write the ID `last_write_id + 1`.
-            self.pending_write_tokens
-                .extend(context_token.map(|context_token| (self.last_write_id + 1, context_token)));
+        if !self.retain_context_tokens_from_writes || key.is_reserved() {
+            return None;
         }
+        // The client knows only the sibling that it has just put.
+        let own_dots = if let WriteOp::Put { .. } = op { vec![dot] } else { Vec::new() };
+        let member = self.hosts.get(&host)?.member()?;
+        let context = context_after_write(entry, &own_dots, membership_hash(member))?;
+        Some(mint_context_token(member, key, entry, &context, own_dots.into_iter().collect()))
+    }
+
+    /// Records a put or a delete in the ledger, and runs the checks for its key. Returns its dot if the entry has that.
+    pub(crate) fn record_plain_write(
+        &mut self,
+        request: OpRequest<'_>,
+        PlainWrite { op, client_context, conditions, .. }: &PlainWrite,
+        previous: &Entry,
+        updated: &UpdateOutcome,
+        dot: Dot,
+    ) -> Option<Dot> {
+        let OpRequest { host, key, .. } = request;
+        let cluster = self.hosts.get(&host)?.member()?.cluster;
+        let context_token = request.sent_context_token();
+        let previous_dots = self.dots_replaced_without_token(host, previous, conditions);
         // A write with a context token replaces the siblings that the client read. A write without one
         // replaces siblings that the node had stored.
         let client_seen_dots =
@@ -348,26 +311,27 @@ impl World {
         replaced_dots.extend(self.unread_dots_replaced_by_context(
             host,
             (cluster, key),
-            &previous,
+            previous,
             client_context.as_ref(),
         ));
         // Keep the dot only if the entry recorded it. A delete records none if it has nothing to write, or
         // if a safety rule (`Rule::DeleteMakesDot`) is disabled.
         let dot = Some(dot).filter(|dot| updated.changed && updated.entry.context().covers(*dot));
-        self.record_write(host, cluster, key, dot.map(|dot| (dot, &updated.entry)), &replaced_dots);
-        self.check_precondition(request, &conditions, dot);
-        if !is_put {
+        if let Some(dot) = dot {
+            self.record_entry(host, (cluster, key), dot, &updated.entry, &replaced_dots);
+        }
+        self.check_precondition(request, conditions, dot);
+        if let WriteOp::Delete = op {
             if dot.is_none() && updated.changed {
                 self.ledger.record_dotless_delete(&client_seen_dots);
                 self.check_key(host, key);
-                self.check_root(host);
             }
             if context_token.is_none_or(|context_token| context_token.cluster == cluster) {
                 let delete = ClientDelete { cluster, key: key.clone(), host, deleted_dots: client_seen_dots };
                 self.ledger.pending_deletes.insert(self.last_write_id, delete);
             }
         }
-        self.replicate_write(request, required_members, updated, dot)
+        dot
     }
 
     /// Returns the dots that a write with a client's context replaces in `entry`, although no read has returned them.
@@ -412,88 +376,6 @@ impl World {
         dots
     }
 
-    /// Replicates the most recent write, and acknowledges it once it is durable on enough members.
-    pub(crate) fn replicate_write(
-        &mut self,
-        OpRequest { host, key, options, .. }: OpRequest<'_>,
-        required_members: usize,
-        updated: UpdateOutcome,
-        dot: Option<Dot>,
-    ) -> OpResult {
-        let needs_replication = required_members > 1 && must_replicate(&updated, self.core_config.rules);
-        let UpdateOutcome { seq, changed, entry } = updated;
-        let quorum = options.map_or(HowMany::ONE, |options| options.quorum);
-        let (deadline, data_loss_count) = (self.now + request_timeout(options), self.ledger.data_loss_count);
-        let replication = needs_replication
-            .then(|| Box::new(ReplicationRequirement { quorum, deadline, entry, data_loss_count }));
-        if changed && !needs_replication {
-            self.queue_written_key(host, key.clone());
-        }
-        let waiter = Waiter::Client { write_id: self.last_write_id, dot, key: key.clone(), replication };
-        self.await_durable(host, seq, waiter);
-        OpResult::Written(dot)
-    }
-
-    /// Applies a write to the store. Returns the outcome and the entry that was stored before the write.
-    pub(crate) fn apply_write<T>(
-        &mut self,
-        host: HostId,
-        key: &Key,
-        write: impl Fn(&WriteCoordinator<'_>) -> Result<T, UpdateError<WriteRejection>>,
-    ) -> Result<(T, Entry), Box<OpResult>> {
-        let (limits, refuse) = (self.limits, |reason: String| Err(Box::new(OpResult::Refused(reason))));
-        let Some(sim_host) = self.hosts.get(&host) else { return Err(Box::new(no_member_running())) };
-        let Some(member) = sim_host.member() else { return Err(Box::new(no_member_running())) };
-        let now = member.now(self.now, &sim_host.wall_clock);
-        let status = member.status.as_ref();
-        let Some(mut snapshot) =
-            status.and_then(|status| serving_snapshot(status, AccessKind::Write, limits.rules))
-        else {
-            return Err(Box::new(no_member_running()));
-        };
-        snapshot.is_expiry_confirmed |= self.is_expiry_confirmed;
-        let (store, clock, incarnation) = (&member.store, &member.clock, member.incarnation);
-        let coordinator = WriteCoordinator {
-            store,
-            clock,
-            now: &|| now,
-            incarnation,
-            limits: &limits,
-            quotas: &member.quotas,
-            snapshot,
-        };
-        let stored_entry = store.get(key).ok().flatten().unwrap_or_default();
-        #[cfg(test)]
-        crate::cases::Case::FloorAheadOfClock.mark_if(|| {
-            clock.peek_next(now.wall_ms).is_some_and(|next| next <= stored_entry.context().floor())
-        });
-        loop {
-            match write(&coordinator) {
-                Ok(outcome) => return Ok((outcome, stored_entry)),
-                Err(UpdateError::Rejected(WriteRejection::LimitExceeded(refusal))) => {
-                    return refuse(refusal.to_string());
-                }
-                Err(UpdateError::Rejected(WriteRejection::ConditionFailed(_))) => {
-                    return Err(Box::new(OpResult::RequirementUnmet("precondition failed".into())));
-                }
-                Err(UpdateError::Rejected(WriteRejection::ContextNotReplicated)) => {
-                    return refuse("the node lacks a sibling that the write replaces".into());
-                }
-                Err(UpdateError::Store(error)) => {
-                    self.handle_disk_failure(host, &error.to_string());
-                    return refuse(error.to_string());
-                }
-                // The clock has reached its persisted upper bound (its reservation). Raise the bound and
-                // retry.
-                Err(UpdateError::Rejected(WriteRejection::NeedsReservation(reservation))) => {
-                    if !clock.reserve(reservation.min_reservation, now.wall_ms) {
-                        return refuse("cannot write the clock reservation".into());
-                    }
-                }
-            }
-        }
-    }
-
     /// Returns the dots of the deletes and expired values that the client's context covers. Reads do not
     /// return such writes, but the client's next write still replaces them.
     fn unreadable_dots_in_context(
@@ -514,21 +396,6 @@ impl World {
             .filter(|(dot, write)| !is_discarded(write) && is_delete_or_expired(write) && covers(*dot))
             .map(|(dot, _)| dot)
             .collect()
-    }
-
-    /// Records a write in the ledger and runs the checks for it.
-    fn record_write(
-        &mut self,
-        host: HostId,
-        cluster: ClusterId,
-        key: &Key,
-        new_write: Option<(Dot, &Entry)>,
-        replaced_dots: &BTreeSet<Dot>,
-    ) {
-        self.last_write_id += 1;
-        let Some((dot, entry)) = new_write else { return };
-        self.record_entry(host, (cluster, key), dot, entry, replaced_dots);
-        self.check_root(host);
     }
 
     /// Records the entry that a write has stored, and runs the checks for its key.
@@ -602,14 +469,33 @@ impl World {
         for dot in companions.into_iter().chain(dot) {
             self.ledger.writes.entry(dot).and_modify(|write| write.acknowledged = true);
         }
-        if let Some(context_token) = self.pending_write_tokens.remove(&write_id) {
-            self.remember_context_token(context_token);
-        }
         if let Some(delete) = self.ledger.pending_deletes.remove(&write_id) {
             self.check_acked_delete(&delete);
             self.ledger.acked_deletes.push(delete);
         }
     }
+}
+
+fn put(value: impl Into<Bytes>, ttl: Option<Duration>) -> Change {
+    Change::Plain(WriteOp::Put { value: value.into(), content_type: None, ttl, add_as_sibling: false })
+}
+
+/// Returns the changes of a direct write.
+fn changes_of(kind: OpKind, op_key: &Key) -> Vec<(Key, Change)> {
+    let change = match kind {
+        OpKind::Put(number) => put(number.to_string(), None),
+        OpKind::PutWithTtl(number, ttl) => put(number.to_string(), Some(ttl)),
+        OpKind::PutLarge(number, zero_count) => {
+            put("0".repeat(zero_count as usize) + &number.to_string(), None)
+        }
+        OpKind::PutBatch(first, count) => {
+            return (0..count).map(key).zip((first..).map(|number| put(number.to_string(), None))).collect();
+        }
+        OpKind::Delete => Change::Plain(WriteOp::Delete),
+        OpKind::Typed(op) => Change::Typed(op),
+        OpKind::Get | OpKind::GetAll | OpKind::Decided(_) | OpKind::ChangeQuota(..) => return Vec::new(),
+    };
+    vec![(op_key.clone(), change)]
 }
 
 pub(crate) fn no_member_running() -> OpResult {

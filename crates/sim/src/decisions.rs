@@ -13,16 +13,18 @@ use model::{
     ClientContext, ClusterId, Dot, Hlc, HowMany, Key, Operation, Preconditions, Sibling, context_token,
 };
 use requests::decided::{AttemptResult, DecidedEdit, DecidedEffect, DecidedRequest, needs_votes};
-use requests::{AccessKind, ServingSnapshot, WriteOp, serving_snapshot};
+use requests::pipeline::Terms;
+use requests::{AccessKind, WriteOp, serving_snapshot};
 
 use crate::checks::{DecidedAttempt, MembersAndLosses, ReadExpectation};
 use crate::client::{
     Condition, OpRequest, OpResult, ReceivedContextToken, RequestOptions, no_member_running,
-    request_conditions,
+    request_conditions, request_timeout,
 };
 use crate::host::HostId;
 use crate::typed::{TypedEdit, TypedOp};
 use crate::world::{SimEvent, World};
+use crate::writes::{Write, reported_copies};
 
 /// A request that a majority decides. Its options may add a [`Condition`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,12 +50,14 @@ pub(crate) enum Response {
 }
 
 /// A request that the core has not answered yet.
-#[derive(Debug)]
 pub(crate) struct PendingDecision {
     pub(crate) cluster: ClusterId,
     pub(crate) key: Key,
     op: DecidedOp,
     request: Arc<DecidedRequest>,
+    /// Unset for a read.
+    write: Option<Write>,
+    level: HowMany,
     conditions: Preconditions,
     context_token: Option<(ReceivedContextToken, ClientContext)>,
     /// The position that the key's `TypedHistory` has reserved, if the request is an increment.
@@ -67,7 +71,7 @@ pub(crate) struct PendingDecision {
 }
 
 /// The decided requests of one incarnation.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct MemberDecisions {
     pub(crate) pending: BTreeMap<ReplyId, PendingDecision>,
     /// The requests that the core receives together in its next [`Event::Decide`].
@@ -121,7 +125,14 @@ impl World {
         request: OpRequest<'_>,
         op: DecidedOp,
     ) -> Result<PendingDecision, Box<OpResult>> {
-        let OpRequest { host, key, .. } = request;
+        let OpRequest { host, key, options, .. } = request;
+        let level = options.map_or(HowMany::Default, |options| options.quorum);
+        let mut write = None;
+        if op != DecidedOp::Read {
+            let terms = Terms { level, skips_read: false, timeout: request_timeout(options), trace: None };
+            let admitted = Write::admit(self.write_host(host).ok_or_else(no_member_running)?, terms);
+            write = Some(admitted.map_err(|error| OpResult::Refused(error.to_string()))?);
+        }
         let member = self.hosts.get(&host).and_then(|h| h.member()).ok_or_else(no_member_running)?;
         let status = member.status.as_ref().ok_or_else(no_member_running)?;
         if !needs_votes(HowMany::Default, status) {
@@ -131,7 +142,7 @@ impl World {
         let access_kind = if op == DecidedOp::Read { AccessKind::Read } else { AccessKind::Write };
         let snapshot =
             serving_snapshot(status, access_kind, self.limits.rules).ok_or_else(no_member_running)?;
-        let snapshot = ServingSnapshot { is_expiry_confirmed: !status.is_clock_ahead_of_a_peer, ..snapshot };
+        let snapshot = snapshot.for_decision(status);
         let majority = HowMany::Quorum.of(status.members.len());
         let quotas =
             member.quotas.current(&member.store).map_err(|error| OpResult::Refused(error.to_string()))?;
@@ -174,6 +185,8 @@ impl World {
             key: key.clone(),
             op,
             request: Arc::new(decided),
+            write,
+            level,
             conditions,
             context_token,
             increment,
@@ -269,9 +282,35 @@ impl World {
         result: Result<Decision, DecisionError>,
     ) {
         let member = self.hosts.get_mut(&host).and_then(|h| h.member_mut());
-        if let Some(pending) = member.and_then(|member| member.decisions.pending.remove(&reply)) {
-            self.check_decision(host, reply, &pending, result);
-        }
+        let Some(pending) = member.and_then(|member| member.decisions.pending.remove(&reply)) else { return };
+        self.check_decision(host, reply, &pending, result);
+        let PendingDecision { key, write: Some(write), level, mut attempts, start_state, .. } = pending
+        else {
+            return;
+        };
+        let Ok(Decision { attempt, copies }) = result else { return };
+        let Some(attempt) = attempts.remove(&attempt) else { return };
+        let Some(dot) = attempt.dot else { return };
+        let is_exempt = self
+            .ledger
+            .decided_histories
+            .get(&(attempt.cluster, key.clone()))
+            .is_none_or(|history| history.exemption.is_some());
+        let write_host = Arc::clone(write.host());
+        self.queue_write_task(host, async move {
+            let result = write.replicate_decided(&key, &attempt.after, copies).await;
+            write_host.post(move |world| {
+                // The core may have started the copies with any membership since the request.
+                if !is_exempt
+                    && world.capture_members_and_losses(host) == start_state
+                    && let Some(copies) = reported_copies(&result)
+                    && let Some(expectation) =
+                        world.replication_expectation(host, dot, level, world.ledger.data_loss_count)
+                {
+                    world.check_reported_replica_count(host, &key, &expectation, copies);
+                }
+            });
+        });
     }
 }
 

@@ -109,7 +109,7 @@ impl World {
         }
         // `admit` returns `None` if the coordinator is not a member. Such a request gets no response.
         let admit = |status| DigestResponder::for_member(status, request.coordinator_node);
-        let responder = member.status.as_ref().and_then(admit);
+        let responder = member.status.as_deref().and_then(admit);
         let Some((responder, check)) = responder.zip(DigestCheck::decode(&request.payload)) else { return };
         let (payload, required_seq) = responder.respond(&check, &member.store, &member.digest_key);
         let response = Box::new(DigestRpc { payload, ..request });
@@ -165,7 +165,7 @@ impl World {
     pub(crate) fn pending_read_mut(&mut self, reply: ReplyId) -> Option<&mut PendingRead> {
         match self.pending_ops.get_mut(&reply)? {
             PendingOp::Read(read) => Some(read),
-            PendingOp::Write(_) | PendingOp::Group(_) | PendingOp::WriteReads(_) => None,
+            PendingOp::Batch(_) => None,
         }
     }
 }

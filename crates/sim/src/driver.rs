@@ -151,7 +151,7 @@ impl Runtime for HostRuntime<'_> {
         self.world.check_no_false_down(self.id, &status);
         self.world.check_ready_member(self.id, &status);
         if let Some(member) = self.member() {
-            member.status = Some(status);
+            member.status = Some(Rc::new(status));
         }
         self.world.notify_upstream_of_status(self.id);
     }
@@ -185,7 +185,7 @@ impl World {
         let kind = event_kind(&event);
         self.trace.hash_event(now, id, kind, 0);
         self.trace.log(now, || format!("{id} {}", describe_event(&event)));
-        let env = Env { now: member.now(now, &wall_clock), store: &member.store, clock: &member.clock };
+        let env = Env { now: member.now(now, &wall_clock), store: &member.store, clock: &*member.clock };
         #[cfg(test)]
         let is_session_progress = crate::cases::observe_event(member, &event);
         let actions = member.core.handle(event, env);
@@ -395,8 +395,7 @@ impl World {
             return self.notify_store_stopped(id, &reason);
         }
         if member.is_durable(seq) {
-            self.wake_waiter(id, waiter);
-            return self.submit_durable_writes(id);
+            return self.wake_waiter(id, waiter);
         }
         member.flusher.waiters.push(seq, waiter);
         self.request_flush(id, seq);
@@ -418,12 +417,9 @@ impl World {
                 self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event });
             }
             Waiter::DigestResponse(response) => self.send_digest_response(*response),
-            Waiter::Client { write_id, dot, key, replication: Some(replication), .. } => {
-                let context_token = self.pending_write_tokens.remove(&write_id);
-                self.acknowledge(id, write_id, dot);
-                self.start_replication(id, key, dot, *replication, context_token);
-            }
-            Waiter::Client { write_id, dot, .. } => self.acknowledge(id, write_id, dot),
+            Waiter::Change(change) => self.handle_durable_change(id, &change),
+            Waiter::Batch(batch) => self.send_batch(id, *batch),
+            Waiter::Task(task) => _ = task.send(()),
         }
     }
 
@@ -508,7 +504,6 @@ impl World {
         self.trace.hash_event(self.now, id, "flushed", flushed_seq.0);
         self.record_flush(id);
         ready.for_each(|waiter| self.wake_waiter(id, waiter));
-        self.submit_durable_writes(id);
         // Send the frames that were waiting for this flush.
         self.drain_all_queues(id);
         self.notify_fleet_of_flush(id);
@@ -560,7 +555,6 @@ fn event_kind(event: &Event) -> &'static str {
         Event::RepairRequest { .. } => "repair request",
         Event::LeaveRequest { .. } => "leave request",
         Event::EvictRequest { .. } => "evict request",
-        Event::QuorumWrite(_) => "quorum write",
         Event::QuorumRead(_) => "quorum read",
         Event::QuorumBatch(_) => "quorum batch",
         Event::Decide(_) => "decide",

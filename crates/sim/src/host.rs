@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_channel::oneshot;
 use gossip::backoff::Backoff;
 use gossip::bootstrap::{Bootstrap, SeedResult, SeedRotation, WireVersions};
 use gossip::clock::Now;
@@ -25,7 +26,8 @@ use crate::digest_reads::DigestRpc;
 use crate::disk::{Disk, MetaFile, SurvivingWrites};
 use crate::ledger::Receipt;
 use crate::network::ConnectionId;
-use crate::quorum::ReplicationRequirement;
+use crate::write_host::{MemberWrites, UnsentBatch};
+use crate::writes::AppliedChange;
 
 /// Identifies a host. Numbering starts at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,16 +116,16 @@ pub(crate) struct Member {
     /// The production protocol state machine.
     pub(crate) core: Core,
     pub(crate) store: Arc<Store>,
-    pub(crate) quotas: requests::quotas::Quotas,
+    pub(crate) quotas: Rc<requests::quotas::Quotas>,
     pub(crate) engine: Arc<MemoryEngine>,
-    pub(crate) clock: NodeClock,
+    pub(crate) clock: Rc<NodeClock>,
     pub(crate) node: NodeId,
     /// The writer ID of the current incarnation.
     pub(crate) incarnation: WriterId,
     pub(crate) cluster: ClusterId,
     pub(crate) digest_key: DigestKey,
     pub(crate) context_token_key: ContextTokenKey,
-    pub(crate) status: Option<Status>,
+    pub(crate) status: Option<Rc<Status>>,
     /// The simulated time at which the member's monotonic clock reads zero.
     pub(crate) started_at: Duration,
     pub(crate) timer_deadline: Option<Duration>,
@@ -148,6 +150,7 @@ pub(crate) struct Member {
     pub(crate) polled_seed_count: usize,
     pub(crate) seed_results: Vec<(String, SeedResult)>,
     pub(crate) decisions: MemberDecisions,
+    pub(crate) writes: MemberWrites,
     pub(crate) observed_store: ObservedState,
     /// The records that [`crate::hints::HintFault::Copy`] has saved.
     pub(crate) earlier_records: storage::Batch,
@@ -169,16 +172,18 @@ pub(crate) struct Flusher {
 }
 
 /// A party that waits for a write to become durable.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) enum Waiter {
     /// The core, with the ID of its operation.
     Core(u64),
     /// The response to a peer's digest read (the fast path of a quorum read).
     DigestResponse(Box<DigestRpc>),
-    /// A client write. `dot` is the ID that the store assigned to the write, if it assigned one. `replication` is
-    /// set if other members must also store the write
-    /// before the client gets its response.
-    Client { write_id: u64, dot: Option<Dot>, key: Key, replication: Option<Box<ReplicationRequirement>> },
+    /// The ledger's record of a write that other members must store too.
+    Change(Rc<AppliedChange>),
+    /// A request of the write pipeline.
+    Batch(Box<UnsentBatch>),
+    /// A future of the write pipeline.
+    Task(oneshot::Sender<()>),
 }
 
 /// The send queue and the outbound connection for one peer.

@@ -13,7 +13,7 @@
 //! | `lifecycle`, `seeds`, `driver` | starting and stopping nodes, joining a cluster, and executing the actions that the core requests |
 //! | `network`, `throttle` | connections, datagrams and low-bandwidth links |
 //! | `client`, `reads`, `digest_reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
-//! | `write_reads` | the reads that precede quorum writes |
+//! | `writes`, `write_host` | running the write pipeline of `requests`, and checking its steps |
 //! | `decisions` | conditional writes and linearizable reads |
 //! | `typed` | client writes to counters, hashes and sets, and TTL updates |
 //! | `checks`, `exemption` | the invariant checks, and the situations in which they accept a violation |
@@ -38,13 +38,13 @@
 //! | `lifecycle`, `seeds` | `crates/node/src/member/lifecycle/`: `mod.rs` starts and stops a member, `bootstrap.rs` contacts the seeds |
 //! | `driver` | `crates/node/src/member/runtime/protocol.rs`, which implements [`gossip::policy::runtime::Runtime`] for real nodes |
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives |
-//! | `client`, `reads`, `digest_reads`, `quorum`, `write_reads`, `decisions` | `crates/node/src/member/service/`, which serves writes and reads |
+//! | `write_host` | `crates/node/src/member/service/write_host.rs`, which implements [`requests::pipeline::Host`] for real nodes |
+//! | `writes`, `reads`, `digest_reads`, `decisions` | the rest of `crates/node/src/member/service/`, which starts writes and serves reads |
 //! | `fleet` | the code in `crates/node/src/` that drives [`follow::Upstream`] and [`follow::Follower`] |
 //!
 //! Change the simulator and the production code together. Where they differ, the simulator does not test the
 //! production behaviour.
 
-mod batch;
 #[cfg(test)]
 mod cases;
 pub mod checks;
@@ -75,7 +75,8 @@ mod throttle;
 mod trace;
 pub mod typed;
 mod world;
-mod write_reads;
+mod write_host;
+mod writes;
 pub mod zones;
 
 pub use disk::SurvivingWrites;

@@ -101,10 +101,10 @@ impl World {
         let (core, initial_actions) = Core::start(config, meta, contact, rng_seed, env);
         let member = Member {
             core,
-            quotas: requests::quotas::Quotas::new(&store),
+            quotas: Rc::new(requests::quotas::Quotas::new(&store)),
             store: Arc::new(store),
             engine,
-            clock,
+            clock: Rc::new(clock),
             node,
             incarnation,
             cluster,
@@ -126,6 +126,7 @@ impl World {
             polled_seed_count: 0,
             seed_results: Vec::new(),
             decisions: Default::default(),
+            writes: Default::default(),
             observed_store: ObservedState::default(),
             earlier_records: Batch::new(),
         };

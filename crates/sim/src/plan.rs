@@ -40,7 +40,7 @@ pub struct PlanOptions {
     /// Whether tombstones are garbage-collected, as they are by default. The plan restores disks from backups
     /// only if this is set. Without garbage collection, a node cannot detect that its backup is old.
     pub gc_enabled: bool,
-    /// Whether some requests use quorums, preconditions, or reads with context tokens. This flag does not
+    /// Whether requests use quorums, preconditions, or reads with context tokens. Otherwise all are local. This flag does not
     /// change the hosts, the faults or the base workload that a seed generates.
     pub use_request_options: bool,
     /// Whether most requests use counters, hashes, sets and TTL updates.
@@ -53,7 +53,7 @@ pub struct PlanOptions {
     pub use_links: bool,
     /// Whether several clients send quorum writes at once.
     pub use_bursts: bool,
-    /// Whether most writes need a majority, and read from it first.
+    /// Whether further writes to a key closely follow those with the default level.
     pub use_majorities: bool,
     /// Whether a majority decides some requests, which race while faults hit their rounds.
     pub use_conditions: bool,
@@ -138,7 +138,6 @@ impl Plan {
             retain_context_tokens_from_writes,
             disable_digest_reads: false,
             pads_values: false,
-            writes_read_first: options.use_majorities,
             link_checks: None,
             fleet: FleetConfig::default(),
         };
@@ -217,6 +216,9 @@ impl Plan {
         }
         if options.use_quotas {
             crate::quotas::add_quotas(&mut plan, &mut rng_source.derive("quotas", [0, 0]));
+        }
+        if options.use_request_options {
+            options::use_default_levels(&mut plan, &mut rng_source.derive("levels", [0, 0]));
         }
         if options.followers > 0 {
             fleet::plan::add_fleet(&mut plan, options);

@@ -7,17 +7,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{Action, ClusterId, Contents, Dot, Entry, Hlc, Key, NewTtl, Patch, Preconditions, Sibling};
-use requests::import::{ImportOptions, import_entry};
-use requests::operations::OperationError;
-use requests::{WriteCoordinator, WriteOp, WriteRejection};
-use storage::{UpdateError, UpdateOutcome};
+use model::{Action, ClusterId, Contents, Dot, Entry, Hlc, Key, NewTtl, Patch, Sibling};
+use requests::WriteOp;
 
-use crate::client::{OpRequest, OpResult, no_member_running};
+use crate::client::{OpRequest, OpResult};
 use crate::exemption::Exemption;
 use crate::host::HostId;
 use crate::ledger::{Author, hash_without_ttl};
 use crate::world::World;
+use crate::writes::Change;
 
 /// A TTL that outlasts every run, whatever its clocks show.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(40 * 365 * 86_400);
@@ -42,8 +40,6 @@ pub enum TypedOp {
     HttpDelete,
 }
 
-type WriteResult = Result<UpdateOutcome, UpdateError<WriteRejection>>;
-
 /// The call with which a node executes a [`TypedOp`].
 pub(crate) enum TypedEdit {
     Plain(WriteOp),
@@ -67,20 +63,7 @@ pub(crate) struct TypedWrite<'a> {
 impl World {
     /// Executes a write to a counter, hash or set.
     pub fn execute_typed_op(&mut self, request: OpRequest<'_>, op: TypedOp) -> OpResult {
-        let key = request.key;
-        let Some(cluster) = self.cluster_of(request.host) else { return no_member_running() };
-        match self.typed_edit(cluster, key, op) {
-            Ok(TypedEdit::Plain(write_op)) => self.coordinate_typed_write(request, Some(op), |coordinator| {
-                Ok(coordinator.write(key, &write_op, None, &Preconditions::default())?.updated)
-            }),
-            Ok(TypedEdit::Action(action)) => {
-                let operation = action.into();
-                self.coordinate_typed_write(request, Some(op), |coordinator| {
-                    coordinator.run_operation(key, &operation)
-                })
-            }
-            Err(refusal) => *refusal,
-        }
+        self.start_write(request, None, vec![(request.key.clone(), Change::Typed(op))])
     }
 
     pub(crate) fn typed_edit(
@@ -127,52 +110,11 @@ impl World {
     /// Imports an entry from another cluster's export.
     pub(crate) fn import(&mut self, host: HostId, key: &Key, exported: &Entry) -> OpResult {
         let request = OpRequest { host, key, context_token: None, options: None };
-        self.coordinate_typed_write(request, None, |coordinator| {
-            coordinator.edit(key, &Preconditions::default(), |stored, editor| {
-                match import_entry(&stored, exported, ImportOptions::default(), editor) {
-                    Err(OperationError::NeedsReservation(required)) => {
-                        Err(WriteRejection::NeedsReservation(required))
-                    }
-                    result => Ok(result.ok().and_then(|imported| imported.entry)),
-                }
-            })
-        })
-    }
-
-    fn cluster_of(&self, host: HostId) -> Option<ClusterId> {
-        Some(self.hosts.get(&host)?.member()?.cluster)
-    }
-
-    /// `op` is `None` for an import.
-    fn coordinate_typed_write(
-        &mut self,
-        request: OpRequest<'_>,
-        op: Option<TypedOp>,
-        write: impl Fn(&WriteCoordinator<'_>) -> WriteResult,
-    ) -> OpResult {
-        let OpRequest { host, key, options, .. } = request;
-        self.stats.requests += 1;
-        if let Some(reason) = self.refusal_reason(host, /* is_write */ true) {
-            return OpResult::Refused(reason);
-        }
-        let required_members = match self.required_members(host, options) {
-            Ok(required_members) => required_members,
-            Err(error) => return OpResult::RequirementUnmet(error.to_string()),
-        };
-        let (updated, before) = match self.apply_write(host, key, write) {
-            Ok(applied) => applied,
-            Err(rejection) => return *rejection,
-        };
-        self.last_write_id += 1;
-        let dot = updated
-            .changed
-            .then(|| self.record_typed_write(host, key, op, &before, &updated.entry))
-            .flatten();
-        self.replicate_write(request, required_members, updated, dot)
+        self.start_write(request, None, vec![(key.clone(), Change::Import(exported.clone()))])
     }
 
     /// Records the change from `before` to `after` in the ledger, and returns the write's last dot.
-    fn record_typed_write(
+    pub(crate) fn record_typed_write(
         &mut self,
         host: HostId,
         key: &Key,
@@ -189,7 +131,6 @@ impl World {
             &TypedWrite { op, increment: None, dot, now, before, after },
         );
         self.check_key(host, key);
-        self.check_root(host);
         Some(dot)
     }
 

@@ -55,8 +55,6 @@ pub struct SimConfig {
     pub disable_digest_reads: bool,
     /// Whether typed writes pad their values, so that later changes are sent as patches.
     pub pads_values: bool,
-    /// Whether a quorum write of the plan reads its key first. Otherwise it acts as one with `r=1`.
-    pub writes_read_first: bool,
     /// The checks of a run that measures gossip, if this is one.
     pub link_checks: Option<LinkChecks>,
     /// The followers, if there are any.
@@ -134,6 +132,7 @@ pub(crate) enum SimEvent {
     RepairStep { host: HostId, epoch: u64, step: Box<gossip::repair::session::RepairStep> },
     WriteNotification { host: HostId, epoch: u64 },
     DecisionsQueued { host: HostId, epoch: u64 },
+    WritesQueued { host: HostId, epoch: u64 },
     Dial { host: HostId, epoch: u64, peer: NodeId },
     DialFailed { host: HostId, epoch: u64, peer: NodeId, refused: bool },
     Hello { conn: ConnectionId },
@@ -172,13 +171,10 @@ pub struct World {
     pub(crate) core_config: CoreConfig,
     pub(crate) limits: WriteLimits,
     pub(crate) pads_values: bool,
-    pub(crate) writes_read_first: bool,
     /// Set by a scenario while its cluster has no fault.
     pub(crate) expects_majorities: bool,
-    /// Whether the request that is being executed has read from a majority.
-    pub(crate) is_expiry_confirmed: bool,
-    /// The quorum writes that the current flush has released.
-    pub(crate) durable_writes: Vec<crate::quorum::PendingWrite>,
+    pub(crate) woken_tasks: crate::write_host::WokenTasks,
+    pub(crate) last_task_id: u64,
     pub(crate) link_checks: Option<LinkChecks>,
     pub(crate) trace: Trace,
     pub(crate) stats: RunStats,
@@ -189,8 +185,6 @@ pub struct World {
     pub(crate) retain_context_tokens_from_writes: bool,
     /// See [`SimConfig::disable_digest_reads`].
     pub(crate) disable_digest_reads: bool,
-    /// The context tokens of writes that are not acknowledged yet, by request number.
-    pub(crate) pending_write_tokens: BTreeMap<u64, crate::client::ReceivedContextToken>,
     /// The request number of the most recent client write or delete.
     pub(crate) last_write_id: u64,
     /// The client requests that are waiting for other members.
@@ -229,12 +223,10 @@ impl World {
             retain_context_tokens_from_writes: config.retain_context_tokens_from_writes,
             disable_digest_reads: config.disable_digest_reads,
             pads_values: config.pads_values,
-            writes_read_first: config.writes_read_first,
             expects_majorities: false,
-            is_expiry_confirmed: false,
-            durable_writes: Vec::new(),
+            woken_tasks: Arc::default(),
+            last_task_id: 0,
             link_checks: config.link_checks.clone(),
-            pending_write_tokens: BTreeMap::new(),
             last_write_id: 0,
             pending_ops: BTreeMap::new(),
             last_reply_id: 0,
@@ -337,6 +329,7 @@ impl World {
             }
             self.stats.steps += 1;
             self.dispatch(event);
+            self.run_woken_tasks();
             self.recover_damaged_stores();
             self.poll_notified_upstreams();
         }
@@ -364,6 +357,7 @@ impl World {
             | SimEvent::RepairStep { host, .. }
             | SimEvent::WriteNotification { host, .. }
             | SimEvent::DecisionsQueued { host, .. }
+            | SimEvent::WritesQueued { host, .. }
             | SimEvent::Dial { host, .. }
             | SimEvent::DialFailed { host, .. }
             | SimEvent::SeedPoll { host, .. }
@@ -412,6 +406,9 @@ impl World {
             }
             SimEvent::DecisionsQueued { host, epoch } if epoch == self.epoch_of(host) => {
                 self.submit_queued_decisions(host)
+            }
+            SimEvent::WritesQueued { host, epoch } if epoch == self.epoch_of(host) => {
+                self.start_queued_writes(host)
             }
             SimEvent::Dial { host, epoch, peer } if epoch == self.epoch_of(host) => self.dial(host, peer),
             SimEvent::DialFailed { host, epoch, peer, refused } if epoch == self.epoch_of(host) => {

@@ -9,12 +9,12 @@ use sim::{Rule, Rules};
 /// the protocol or to plan generation invalidates a row, the test prints a replacement seed.
 const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::DeleteMakesDot, 0, "purged"),
-    (Rule::NoDotReuse, 6, "vector"),
+    (Rule::NoDotReuse, 27, "vector"),
     (Rule::ExactContexts, 0, "covered"),
     (Rule::ContextCoversOnlyReturnedSiblings, 0, "covered"),
     (Rule::MergeAcceptsAnySize, 34, "vector"),
     (Rule::PublishOnlyDurable, 0, "vector"),
-    (Rule::ClockStartsAboveWatermark, 6, "watermark"),
+    (Rule::ClockStartsAboveWatermark, 6, "dots"),
     (Rule::MembershipVersionIsHash, 0, "roster"),
     (Rule::HandOverBeforeLeaving, 17, "acknowledged"),
     (Rule::EvictionNeedsMajority, 2, "roster"),
@@ -28,7 +28,7 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::MarkBehindIfBelowWatermark, 1, "watermark"),
     (Rule::ContextDeleteMakesDot, 17, "knowing"),
     (Rule::ReplacementIsEviction, 9, "roster"),
-    (Rule::EntryKeepsLatestExpiry, 32, "vector"),
+    (Rule::EntryKeepsLatestExpiry, 17, "vector"),
     (Rule::TtlCountsFromHorizon, 29, "expired"),
     (Rule::TwoMemberHorizon, 25, "expired"),
 ];
@@ -37,7 +37,7 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
 const QUORUM_DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::AckWriteOnlyDurable, 0, "copies"),
     (Rule::MergeBeforeReadQuorum, 18, "shown"),
-    (Rule::ReadWaitsForContext, 17, "seen"),
+    (Rule::ReadWaitsForContext, 21, "seen"),
 ];
 
 #[test]

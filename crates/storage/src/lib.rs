@@ -61,15 +61,14 @@ pub use store::flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX,
 pub use store::hints::{HINT_BYTES_MAX, HintPage, HintReader, Hints};
 pub use store::scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubScheduler};
 pub use store::{
-    BatchMergeOutcome, CompactionScheduler, CountStep, DEFERRED_INDEX_BYTES_MAX,
-    DamagedRecord, DamagedRecordInfo, DataLoss, DiskState, EditedEntry, EntryCounts, FlushCallback,
-    FlushEvent, GapStatus, GcBounds, GcProgress, KeyCursor, KeyDigests, LIST_BYTES_MAX,
-    LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery, ListingRow, LossHandler, LossHandlerError,
-    OpenReport, PerKey, PurgeProgress, RangePage, ReadFailure, RecordBatch, RecordBatchBuilder,
-    ReplicationLog, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScannedKeys, ScrubBatch, Seq, SharedEntry,
-    SlotRowChanges, SnapshotId, SnapshotPage, SnapshotRow, Store, StoreError, StoreSnapshot,
-    StoreTransaction, StoredEntry, Tally, TombstoneStats, Totals, TransactionWrites, UnverifiedRecord,
-    UpdateError, UpdateOutcome, enclosing_prefixes, read_all,
+    BatchMergeOutcome, CompactionScheduler, CountStep, DEFERRED_INDEX_BYTES_MAX, DamagedRecord,
+    DamagedRecordInfo, DataLoss, DiskState, EditedEntry, EntryCounts, FlushCallback, FlushEvent, GapStatus,
+    GcBounds, GcProgress, KeyCursor, KeyDigests, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage,
+    ListingQuery, ListingRow, LossHandler, LossHandlerError, OpenReport, PerKey, PurgeProgress, RangePage,
+    ReadFailure, RecordBatch, RecordBatchBuilder, ReplicationLog, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX,
+    ScannedKeys, ScrubBatch, Seq, SharedEntry, SlotRowChanges, SnapshotId, SnapshotPage, SnapshotRow, Store,
+    StoreError, StoreSnapshot, StoreTransaction, StoredEntry, Tally, TombstoneStats, Totals,
+    TransactionWrites, UnverifiedRecord, UpdateError, UpdateOutcome, enclosing_prefixes, read_all,
 };
 pub use store::{PrefixUsage, live_until_ms, stored_bytes};
 

@@ -152,7 +152,8 @@ fn table_row(quota: &QuotaView) -> Vec<TableCell> {
     };
     let texts =
         [prefix, format_count(quota.keys), format_bytes(quota.usage_bytes), format_bytes(quota.limit_bytes)];
-    let garbage = format!("{} of {}", format_bytes(quota.garbage_bytes), format_bytes(quota.garbage_limit_bytes));
+    let garbage =
+        format!("{} of {}", format_bytes(quota.garbage_bytes), format_bytes(quota.garbage_limit_bytes));
     texts.into_iter().map(TableCell::plain).chain([used, TableCell::plain(garbage)]).collect()
 }
 

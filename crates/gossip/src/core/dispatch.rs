@@ -129,22 +129,21 @@ impl Core {
             }
             Frame::KeyResponse { request_id, watermark, response } => {
                 self.with_quorum_coordinator(env, |coordinator, cx| {
-                    coordinator.handle_response(from, request_id, watermark, response, cx)
+                    coordinator.handle_key_response(from, request_id, watermark, response, cx)
                 });
             }
             Frame::BatchRequest(request) => {
                 self.with_quorum_coordinator(env, |_, cx| replica::handle_batch_request(from, *request, cx))
             }
             Frame::BatchResponse { request_id, watermark, confirmed } => self
-                .with_batch_coordinator(env, |batches, cx| {
-                    batches.handle_response(from, request_id, watermark, confirmed, cx)
+                .with_quorum_coordinator(env, |quorums, cx| {
+                    quorums.handle_batch_response(from, request_id, watermark, confirmed, cx)
                 }),
-            Frame::BatchEntries(response) => {
-                self.with_batch_coordinator(env, |batches, cx| batches.handle_entries(from, *response, cx))
-            }
-            Frame::BatchKeys(response) => {
-                self.with_batch_coordinator(env, |batches, cx| batches.handle_keys(from, *response, cx))
-            }
+            Frame::BatchEntries(response) => self.with_quorum_coordinator(env, |quorums, cx| {
+                quorums.handle_batch_entries(from, *response, cx)
+            }),
+            Frame::BatchKeys(response) => self
+                .with_quorum_coordinator(env, |quorums, cx| quorums.handle_batch_keys(from, *response, cx)),
             Frame::VoteRequest(request) => {
                 self.with_decisions(env, |decisions, _, cx| decisions.handle_vote_request(from, *request, cx))
             }
@@ -218,12 +217,12 @@ impl Core {
             Some(PendingOp::BatchEntries { from, request_id, watermark, keys, confirmed }) => {
                 let keys = rumors::changed_keys(keys, changed);
                 self.rumors.enqueue_all(env.now.mono, keys, &[from], &[], &self.peers.neighbours(&self.node));
-                self.with_batch_coordinator(env, |batches, cx| {
-                    batches.handle_response(from, request_id, watermark, confirmed, cx)
+                self.with_quorum_coordinator(env, |quorums, cx| {
+                    quorums.handle_batch_response(from, request_id, watermark, confirmed, cx)
                 });
             }
             Some(PendingOp::Decision(op)) => {
-                self.with_decisions(env, |decisions, batches, cx| decisions.handle_op(op, batches, cx))
+                self.with_decisions(env, |decisions, quorums, cx| decisions.handle_op(op, quorums, cx))
             }
             Some(
                 PendingOp::SessionFlush(..)
@@ -254,7 +253,7 @@ impl Core {
                 self.node.send(from, Frame::BatchResponse { request_id, watermark, confirmed });
             }
             Some(PendingOp::Decision(op)) => {
-                self.with_decisions(env, |decisions, batches, cx| decisions.handle_op(op, batches, cx))
+                self.with_decisions(env, |decisions, quorums, cx| decisions.handle_op(op, quorums, cx))
             }
             _ => {}
         }

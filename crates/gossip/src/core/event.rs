@@ -16,7 +16,7 @@ use storage::{GcBounds, Seq, SlotRowChanges};
 use crate::capabilities::Capabilities;
 use crate::membership::Membership;
 use crate::meta::Meta;
-use crate::quorum::{BatchItems, KeyPage, QuorumError};
+use crate::quorum::{BatchItems, KeyPage, KeyResults, QuorumError};
 use crate::ranges::RangeSummary;
 use crate::repair::governor::ForegroundLoad;
 use crate::repair::session::{FinishedStep, LoadInput, RepairStep, SessionId};
@@ -174,12 +174,10 @@ pub enum Event {
         /// Whether to remove the member immediately, without the agreement of a majority.
         force: bool,
     },
-    /// A client write must be replicated to a quorum. The core responds on success or timeout.
-    QuorumWrite(Box<QuorumWrite>),
     /// A client requests a quorum read, or a read that must reflect the writes that it has already seen. The
     /// core responds on success or timeout.
     QuorumRead(Box<QuorumRead>),
-    /// A quorum must confirm many keys. The core responds with [`CoreResponse::Batch`].
+    /// A quorum must confirm some keys. The core responds with [`CoreResponse::Batch`].
     QuorumBatch(Box<QuorumBatch>),
     /// A majority must decide these requests. The core responds to each on success or timeout.
     Decide(Vec<DecisionRequest>),
@@ -221,24 +219,6 @@ impl Event {
     }
 }
 
-/// A write that is durable on this node and must be replicated to a quorum.
-#[derive(Debug)]
-pub struct QuorumWrite {
-    /// The ID to use in the response.
-    pub reply: ReplyId,
-    /// The key that was written.
-    pub key: Key,
-    /// The key's entry after the write.
-    pub entry: Entry,
-    /// The consistency level: the number of members that must store the write, including this node. A level
-    /// such as "quorum" is converted to a number using the membership at the start of the request.
-    pub quorum: HowMany,
-    /// The longest time to wait for the quorum.
-    pub timeout: Duration,
-    /// The tracing span of the client's request, if it is traced. The span is propagated to the replicas.
-    pub trace: Option<SpanRef>,
-}
-
 /// A read that needs responses from other members.
 #[derive(Debug)]
 pub struct QuorumRead {
@@ -248,15 +228,16 @@ pub struct QuorumRead {
     pub key: Key,
     /// The writes that the client has already seen. The result must include or supersede them.
     pub client_context: Option<ClientContext>,
-    /// The number of members that must respond, including this node, as in [`QuorumWrite`].
+    /// The consistency level: the number of members that must respond, including this node. A level
+    /// such as "quorum" is converted to a number using the membership at the start of the request.
     pub quorum: HowMany,
     /// The longest time to wait for the quorum.
     pub timeout: Duration,
-    /// The tracing span of the client's request, as in [`QuorumWrite`].
+    /// The tracing span of the client's request, if it is traced. The span is propagated to the replicas.
     pub trace: Option<SpanRef>,
 }
 
-/// Writes that are durable on this node, or digests or contexts of its entries. The other fields are those of [`QuorumWrite`].
+/// Writes that are durable on this node, or digests or contexts of its entries. The other fields are those of [`QuorumRead`].
 #[derive(Debug)]
 pub struct QuorumBatch {
     pub reply: ReplyId,
@@ -425,22 +406,27 @@ pub enum CoreResponse {
     Leave(Result<(), LeaveError>),
     /// The result of an eviction.
     Evict(Result<EvictionResult, EvictError>),
-    /// The result of a quorum write. `Ok` means that the write is durable on a quorum. An error does not roll
-    /// the write back.
-    Write(Result<(), QuorumError>),
     /// The result of a quorum read: the local entry after the responses were merged into it.
     Read(Result<Option<Entry>, QuorumError>),
     /// A quorum read has succeeded, and the caller must read the local entry itself. Many reads can complete in one step,
     /// so the responses do not carry large entries.
     ReadLargeEntry,
-    /// The result for each key of a batch. If time remains, the caller repeats each failed key as a single request.
-    Batch(Vec<Result<(), QuorumError>>),
+    /// The results of some keys of a batch. Each key gets exactly one, so further responses follow until all have theirs. An
+    /// error does not roll a write back.
+    Batch(KeyResults),
     /// The result of [`BatchItems::Listing`]: the keys that have values on any of the members that have responded.
     Listing(Result<KeyPage, QuorumError>),
     /// The result of a [`DecisionRequest`].
     Decision(Result<Decision, DecisionError>),
     /// The other member's summary of the range, or `None` if it is unavailable.
     Range(Option<Box<RangeSummary>>),
+}
+
+impl CoreResponse {
+    /// Returns the number of keys for which this response to a [`QuorumBatch`] is the final one.
+    pub fn key_count(&self) -> usize {
+        if let Self::Batch(results) = self { results.len() } else { 1 }
+    }
 }
 
 /// The purpose of a store action that is in flight.

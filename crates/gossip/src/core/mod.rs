@@ -36,7 +36,7 @@
 //! | `verifications` | `Verifications` | how recent this node's copy of each member's data is |
 //! | `rumors` | `Rumors` | sending and receiving rumors |
 //! | `patches` | `PatchSender` | choosing the changes that rumors and quorum writes send in place of entries |
-//! | `quorum` | `QuorumCoordinator`, `BatchCoordinator`, `RangeRequests` | quorum reads and writes, and range queries |
+//! | `quorum` | `QuorumCoordinator`, `RangeRequests` | quorum reads and writes, and range queries |
 //! | `decisions` | `Decisions` | conditional writes and linearizable reads |
 //!
 //! The other modules connect them:
@@ -83,9 +83,7 @@ mod verifications;
 mod zones;
 
 pub use decisions::{Attempt, Change, Decision, DecisionError, DecisionOp, DecisionRequest};
-pub use event::{
-    Action, CoreResponse, Event, PendingOp, QuorumBatch, QuorumRead, QuorumWrite, RangeQuery, ReplyId,
-};
+pub use event::{Action, CoreResponse, Event, PendingOp, QuorumBatch, QuorumRead, RangeQuery, ReplyId};
 pub use eviction::{EvictError, EvictionResult};
 pub use leaving::{LeaveError, LeavingStatus};
 pub use status::{
@@ -115,7 +113,6 @@ use self::local::LocalNode;
 use self::peers::Peers;
 use self::peers::connections::DOWN_MEMBER_RETRY_INTERVAL;
 use self::quorum::QuorumContext;
-use self::quorum::batches::BatchCoordinator;
 use self::quorum::coordinator::QuorumCoordinator;
 use self::quorum::ranges::RangeRequests;
 use self::rumors::Rumors;
@@ -277,7 +274,6 @@ pub struct Core {
     started_at: Hlc,
     rumors: Rumors,
     quorums: QuorumCoordinator,
-    batches: BatchCoordinator,
     decisions: Decisions,
     range_requests: RangeRequests,
     status_timer: StatusTimer,
@@ -325,7 +321,6 @@ impl Core {
             started_at: contact.stamp,
             rumors: Rumors::new(node.meta.node, node.config.fanout),
             quorums: QuorumCoordinator::new(contact.stamp),
-            batches: BatchCoordinator::new(contact.stamp),
             decisions: Decisions::new(contact.stamp, &mut node, env),
             range_requests: RangeRequests::new(contact.stamp.as_u64()),
             status_timer: StatusTimer::new(env.now.mono),
@@ -404,14 +399,11 @@ impl Core {
             Event::EvictRequest { reply, target, force } => {
                 self.handle_evict_request(reply, target, force, env)
             }
-            Event::QuorumWrite(request) => {
-                self.with_quorum_coordinator(env, |quorums, cx| quorums.handle_write(*request, cx))
-            }
             Event::QuorumRead(request) => {
-                self.with_quorum_coordinator(env, |quorums, cx| quorums.handle_read(*request, cx))
+                self.with_quorum_coordinator(env, |quorums, cx| quorums.start_read(*request, cx))
             }
             Event::QuorumBatch(batch) => {
-                self.with_batch_coordinator(env, |batches, cx| batches.start(*batch, cx))
+                self.with_quorum_coordinator(env, |quorums, cx| quorums.start(*batch, cx))
             }
             Event::Decide(requests) => self.decisions.handle_requests(requests, &mut self.node, env.now.mono),
             Event::RangeQuery(request) => {
@@ -419,7 +411,6 @@ impl Core {
             }
             Event::Cancel { reply } => {
                 self.quorums.cancel(reply);
-                self.batches.cancel(reply);
                 self.range_requests.cancel(reply);
                 self.joins.cancel(reply);
             }
@@ -461,22 +452,13 @@ impl Core {
         handler(quorums, &mut QuorumContext { env, node, peers, repair, rumors });
     }
 
-    fn with_batch_coordinator(
-        &mut self,
-        env: Env<'_>,
-        handler: impl FnOnce(&mut BatchCoordinator, &mut QuorumContext<'_>),
-    ) {
-        let Self { node, peers, repair, rumors, batches, .. } = self;
-        handler(batches, &mut QuorumContext { env, node, peers, repair, rumors });
-    }
-
     fn with_decisions(
         &mut self,
         env: Env<'_>,
-        handler: impl FnOnce(&mut Decisions, &mut BatchCoordinator, &mut QuorumContext<'_>),
+        handler: impl FnOnce(&mut Decisions, &mut QuorumCoordinator, &mut QuorumContext<'_>),
     ) {
-        let Self { node, peers, repair, rumors, batches, decisions, .. } = self;
-        handler(decisions, batches, &mut QuorumContext { env, node, peers, repair, rumors });
+        let Self { node, peers, repair, rumors, quorums, decisions, .. } = self;
+        handler(decisions, quorums, &mut QuorumContext { env, node, peers, repair, rumors });
     }
 
     fn handle_store_stopped(&mut self, reason: String, env: Env<'_>) {
@@ -493,9 +475,8 @@ impl Core {
         self.node.persist_unsaved();
         self.peers.send_goodbye(&mut self.node, env);
         self.dispatch_liveness_changes(env);
-        self.quorums.fail_all(&mut self.node);
         self.decisions.fail_all(&mut self.node);
-        self.batches.finish_all(&mut self.node);
+        self.with_quorum_coordinator(env, |quorums, cx| quorums.end_all(cx));
         self.sessions(env).fail_all_sessions();
         self.node.timers.stop(Timer::Maintenance);
         self.node.stopping = true;

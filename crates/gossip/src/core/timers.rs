@@ -155,12 +155,9 @@ impl Timer {
                 deadline: |core| core.node.timers.get(Self::Maintenance),
                 poll: Core::poll_maintenance,
             },
-            Self::Quorums => TimerEntry {
-                deadline: |core| {
-                    core.quorums.next_deadline().into_iter().chain(core.batches.next_deadline()).min()
-                },
-                poll: Core::poll_quorums,
-            },
+            Self::Quorums => {
+                TimerEntry { deadline: |core| core.quorums.next_deadline(), poll: Core::poll_quorums }
+            }
             Self::Decisions => {
                 TimerEntry { deadline: |core| core.decisions.next_deadline(), poll: Core::poll_decisions }
             }
@@ -229,11 +226,10 @@ impl Core {
 
     fn poll_quorums(&mut self, env: Env<'_>) {
         self.with_quorum_coordinator(env, |quorums, cx| quorums.poll(cx));
-        self.with_batch_coordinator(env, |batches, cx| batches.poll(cx));
     }
 
     pub(super) fn poll_decisions(&mut self, env: Env<'_>) {
-        self.with_decisions(env, |decisions, batches, cx| decisions.poll(batches, cx));
+        self.with_decisions(env, |decisions, quorums, cx| decisions.poll(quorums, cx));
     }
 
     fn poll_gc(&mut self, env: Env<'_>) {

@@ -9,8 +9,6 @@
 //! | [`identity`] | choosing a cluster's ID, its key for hashing entries, and the ID of each run of a node |
 //! | [`merges`] | ordering events and actions with respect to concurrent merges |
 //! | [`written_keys`] | batching notifications of client writes for the core |
-//! | [`write_groups`] | combining the quorum writes of different clients |
-//! | [`write_reads`] | the read that precedes a quorum write |
 //! | [`startup`] | opening the store and initializing the clock |
 //! | [`outgoing`] | the per-peer send queue |
 //! | [`reopen`] | the backoff before a stopped store is opened again |
@@ -30,6 +28,4 @@ pub mod second_cluster;
 pub mod seeds;
 pub mod startup;
 pub mod store;
-pub mod write_groups;
-pub mod write_reads;
 pub mod written_keys;

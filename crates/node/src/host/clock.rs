@@ -51,6 +51,11 @@ impl MonotonicClock {
         Now { mono: self.origin.elapsed(), wall_ms: wall_ms() }
     }
 
+    /// Returns the monotonic part of [`Self::now`].
+    pub fn elapsed(&self) -> Duration {
+        self.origin.elapsed()
+    }
+
     /// Returns the instant that is `offset` after the origin.
     pub fn to_instant(self, offset: Duration) -> Instant {
         self.origin + offset

@@ -27,9 +27,7 @@ pub struct BatchProgress {
     pub successful_writes: Vec<(usize, Key)>,
     /// The total size of the values read so far.
     response_bytes: usize,
-    /// The total size of the entries that the batch holds for a quorum.
-    pub held_bytes: usize,
-    /// Covers those values and entries.
+    /// Covers those values.
     memory: MemoryPermit,
     /// Whether a wait for memory has timed out. The batch then does not wait again.
     is_overloaded: bool,
@@ -75,24 +73,34 @@ impl BatchProgress {
         BatchResponse { outcomes: self.outcomes, shortfall: Default::default(), memory: self.memory }
     }
 
+    pub fn holds_memory(&self) -> bool {
+        self.memory.is_some()
+    }
+
+    /// Runs `wait`, which needs memory itself, without the permit for the values.
+    pub async fn wait_without_memory<T>(&mut self, replica: &Replica, wait: impl Future<Output = T>) -> T {
+        self.memory = None;
+        let result = wait.await;
+        // The values exist anyway, so the batch does not fail without a permit.
+        let _ = replica.read_memory.reserve_read(&mut self.memory, self.response_bytes).await;
+        result
+    }
+
     /// Reads an entry once there is memory for it and for the values that the batch already holds.
     ///
     /// Those values have no permit during a wait. Their total is still bounded, because no other request can grow
     /// its permit while one waits, and because few batches run at a time.
-    pub async fn read_entry(&mut self, replica: &Replica, key: &Key) -> Result<Option<Entry>, ServiceError> {
+    async fn read_entry(&mut self, replica: &Replica, key: &Key) -> Result<Option<Entry>, ServiceError> {
         let pool = &replica.read_memory;
         loop {
-            let reserve = |bytes| {
-                pool.try_reserve_read(&mut self.memory, self.response_bytes + self.held_bytes + bytes)
-            };
+            let reserve = |bytes| pool.try_reserve_read(&mut self.memory, self.response_bytes + bytes);
             match replica.try_read_entry(key, reserve).await {
                 Err(StoreError::MemoryRefused { .. }) if self.is_overloaded => {
                     return Err(ServiceError::Overloaded);
                 }
                 Err(StoreError::MemoryRefused { bytes }) => {
                     // Doubling the reservation keeps the number of waits small.
-                    let needed_bytes =
-                        RESPONSE_BYTES_MAX.min(2 * self.response_bytes) + self.held_bytes + bytes;
+                    let needed_bytes = RESPONSE_BYTES_MAX.min(2 * self.response_bytes) + bytes;
                     self.is_overloaded = pool.reserve_read(&mut self.memory, needed_bytes).await.is_err();
                 }
                 result => return result.map_err(|error| to_service_error(&error)),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use gossip::core::{Decision, DecisionError, ReplyId};
-use model::{ClusterId, Dot, Entry, Hlc, HowMany, Key, NodeId, Sibling, TtlAdoption, Value};
+use model::{ClusterId, Dot, Entry, Hlc, Key, NodeId, Sibling, TtlAdoption, Value};
 
 use crate::decisions::{DecidedOp, PendingDecision, Response, named_dots};
 use crate::exemption::Exemption;
@@ -268,7 +268,7 @@ impl World {
         let describe =
             |reason| format!("a request for {} at {host} with the response {response:?} {reason}", id.1);
         self.record_decided_check(&id, verified.map_err(describe));
-        let (Ok(Decision { copies, .. }), Some(attempt)) = (result, attempt) else { return };
+        let Some(attempt) = attempt else { return };
         let is_exempt =
             self.ledger.decided_histories.get(&id).is_some_and(|history| history.exemption.is_some());
         if !is_exempt {
@@ -278,14 +278,6 @@ impl World {
         self.ledger.end_exemption_of_stored_write(dot);
         self.last_write_id += 1;
         self.acknowledge(host, self.last_write_id, Some(dot));
-        // The core may have started the copies with any membership since the request.
-        if !is_exempt
-            && self.capture_members_and_losses(host) == pending.start_state
-            && let Some(expectation) =
-                self.replication_expectation(host, dot, HowMany::Default, self.ledger.data_loss_count)
-        {
-            self.check_reported_replica_count(host, &pending.key, &expectation, copies);
-        }
     }
 
     /// Verifies that a request has taken effect as often as its response says.

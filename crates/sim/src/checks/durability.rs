@@ -430,15 +430,6 @@ impl World {
         })
     }
 
-    /// Builds the expectation for a new request that replicates the same write.
-    pub(crate) fn repeated_expectation(
-        &self,
-        host: HostId,
-        earlier: &ReplicationExpectation,
-    ) -> Option<ReplicationExpectation> {
-        self.replication_expectation(host, earlier.dot, earlier.quorum, earlier.start_state.data_loss_count)
-    }
-
     /// Checks that the disks have at least as many copies as the coordinator reports to its client.
     pub(crate) fn check_reported_replica_count(
         &mut self,

@@ -62,6 +62,7 @@ pub(crate) use self::decisions::{DecidedAttempt, DecidedHistory};
 pub(crate) use self::disruptions::Disruptions;
 pub(crate) use self::durability::{MembersAndLosses, ReplicationExpectation, durable_entry};
 pub use self::quiescence::CONVERGENCE_TIMEOUT;
+pub(crate) use self::quotas::QuotaObservation;
 pub(crate) use self::responses::ReadExpectation;
 pub(crate) use self::stability::{HorizonLimits, MemberHistories};
 pub(crate) use self::types::TypedHistory;

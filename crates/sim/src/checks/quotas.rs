@@ -6,7 +6,7 @@ use requests::coordinator::WriteLimits;
 use requests::quotas::{Quota, decode_limit};
 use storage::{live_until_ms, stored_bytes};
 
-use crate::client::{Op, OpKind, key};
+use crate::client::{OpKind, key};
 use crate::host::{HostId, Member};
 use crate::typed::TypedOp;
 use crate::world::World;
@@ -39,13 +39,18 @@ impl ObservedQuota {
 impl World {
     /// Finishes the recounts, as a real member does in the background, and checks their results. Returns `None` if the
     /// request needs no check.
-    pub(crate) fn observe_quotas(&mut self, op: &Op, op_key: &Key) -> Option<QuotaObservation> {
-        let member = self.hosts.get(&op.host)?.member()?;
+    pub(crate) fn observe_quotas(
+        &mut self,
+        host: HostId,
+        kind: OpKind,
+        op_key: &Key,
+    ) -> Option<QuotaObservation> {
+        let member = self.hosts.get(&host)?.member()?;
         let mut quotas = observed_quotas(member);
         if quotas.is_empty() {
             return None;
         }
-        let now_ms = self.expiry_now_ms(op.host).max(member.store.gc_bounds().horizon.millis());
+        let now_ms = self.expiry_now_ms(host).max(member.store.gc_bounds().horizon.millis());
         for (key, entry) in member.observed_store.entries.iter().filter(|(key, _)| !key.is_reserved()) {
             for quota in quotas.iter_mut().filter(|quota| key.as_bytes().starts_with(&quota.prefix)) {
                 *quota.total_of(entry, now_ms) += stored_bytes(key, entry);
@@ -54,20 +59,20 @@ impl World {
         while member.quotas.has_work() {
             member.quotas.step(&member.store).ok()?;
         }
-        if self.has_undetected_corruption(op.host, None) || member.store.stop_reason().is_some() {
+        if self.has_undetected_corruption(host, None) || member.store.stop_reason().is_some() {
             return None;
         }
         let result = verify_table(member, &quotas, now_ms);
-        let keys = keys_of_values(op.kind, op_key).into_iter();
+        let keys = keys_of_values(kind, op_key).into_iter();
         let observation = QuotaObservation {
-            host: op.host,
+            host,
             incarnation: member.incarnation,
             now_ms,
             quotas,
             entries: keys.map(|key| (key.clone(), observed_entry(member, &key))).collect(),
             refused_writes: refused_writes(member),
         };
-        self.record_check("quota", result.map_err(|reason| format!("{} {reason}", op.host)));
+        self.record_check("quota", result.map_err(|reason| format!("{host} {reason}")));
         Some(observation)
     }
 

@@ -49,7 +49,6 @@ pub(super) fn add_conditions(plan: &mut Plan, rng: &mut StdRng) {
     }
     let start = if rng.random_ratio(3, 4) { FORMATION_TIME } else { Duration::ZERO };
     delay_workload(plan, start);
-    plan.config.writes_read_first |= rng.random::<bool>();
     for (_, op) in &mut plan.ops {
         if op.key_number < super::BULK_KEYS_START && rng.random_ratio(1, 4) {
             decide_instead(op, rng);

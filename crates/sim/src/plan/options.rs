@@ -148,10 +148,27 @@ pub(super) fn add_write_bursts(end: Duration, ops: &mut Vec<(Duration, Op)>, rng
     ops.sort_by_key(|(at, _)| *at);
 }
 
+fn default_options() -> RequestOptions {
+    RequestOptions { timeout: Duration::from_secs(20), ..RequestOptions::new(HowMany::Default) }
+}
+
+/// Gives the default level to most of the writes that have no options. In one plan out of five they stay local, because local
+/// writes cause the most conflicts. A few decided writes ask for more copies than their decision has.
+pub(super) fn use_default_levels(plan: &mut Plan, rng: &mut StdRng) {
+    let default_tenths = *[0, 7, 9, 10, 10].choose(rng).unwrap_or(&10);
+    for (_, op) in &mut plan.ops {
+        match (op.kind, &mut op.options) {
+            (OpKind::Get | OpKind::GetAll | OpKind::ChangeQuota(..), _) => {}
+            (OpKind::Decided(_), Some(options)) if rng.random_ratio(1, 16) => options.quorum = HowMany::All,
+            (_, None) if rng.random_ratio(default_tenths, 10) => op.options = Some(default_options()),
+            _ => {}
+        }
+    }
+}
+
 /// Gives most writes the default level, and follows some with a write to the same key at any member.
 pub(super) fn use_majorities(plan: &mut Plan, rng: &mut StdRng) {
-    let options =
-        Some(RequestOptions { timeout: Duration::from_secs(20), ..RequestOptions::new(HowMany::Default) });
+    let options = Some(default_options());
     let mut successors = Vec::new();
     for (at, op) in &mut plan.ops {
         if matches!(op.kind, OpKind::Get | OpKind::GetAll) || op.options.is_some() || rng.random_ratio(1, 5) {

@@ -106,7 +106,7 @@ fn write_at_member_with_fast_clock(world: &mut World) -> Result<(), Violation> {
     let options = Some(RequestOptions::new(HowMany::Quorum));
     let execute = |world: &mut World, host, op| {
         let op = Op { host, key_number: 1, kind: OpKind::Typed(op), context_token_index: None, options };
-        world.read_and_execute(op, key(1), None);
+        world.execute_op(op);
         world.run_for(secs(2))
     };
     execute(world, h(1), TypedOp::SetField('a'))?;
@@ -139,7 +139,7 @@ impl World {
         // Run briefly first, so that any violation that is already recorded gets reported. `run_until` does
         // not report it if no request is pending, because it then returns immediately.
         self.run_for(Duration::from_millis(1))?;
-        if self.run_until(secs(1), |world| world.pending_ops.is_empty())? {
+        if self.run_until(secs(1), |world| !world.has_pending_requests())? {
             return Ok(());
         }
         self.scenario_error("a request is still pending after a second")
@@ -217,7 +217,7 @@ fn member_leaves_during_quorum_write(world: &mut World) -> Result<(), Violation>
     }
     world.inject(&Fault::Leave { host: h(4), force: false });
     world.run_for(secs(40))?;
-    if world.pending_ops.is_empty() { Ok(()) } else { world.scenario_error("the write is still pending") }
+    if world.has_pending_requests() { world.scenario_error("the write is still pending") } else { Ok(()) }
 }
 
 fn delete_at_member_that_lacks_the_value(world: &mut World) -> Result<(), Violation> {
@@ -229,13 +229,13 @@ fn delete_at_member_that_lacks_the_value(world: &mut World) -> Result<(), Violat
         one_way: false,
         duration: Duration::from_millis(300),
     });
-    world.read_and_execute(op(h(1), OpKind::Put(1)), key(1), None);
+    world.execute_op(op(h(1), OpKind::Put(1)));
     world.wait_for_pending_ops()?;
     world.run_for(Duration::from_millis(150))?;
     if !world.has_record(h(2), &key(1)) || world.has_record(h(3), &key(1)) {
         return world.scenario_error("expected host 2 to have the value and host 3 to lack it");
     }
-    world.read_and_execute(op(h(3), OpKind::Delete), key(1), None);
+    world.execute_op(op(h(3), OpKind::Delete));
     world.run_for(secs(6))?;
     let (count, _) = world.read_all_siblings(h(1), 1)?;
     if count == 0 { Ok(()) } else { world.scenario_error("the deleted value remains") }
@@ -253,9 +253,9 @@ fn write_to_slow_members(world: &mut World) -> Result<(), Violation> {
     for value in 0..20 {
         let op =
             Op { host: h(1), key_number: 1, kind: OpKind::Put(value), context_token_index: None, options };
-        world.read_and_execute(op, key(1), None);
+        world.execute_op(op);
         world.run_for(Duration::from_millis(200))?;
     }
     world.run_for(secs(5))?;
-    if world.pending_ops.is_empty() { Ok(()) } else { world.scenario_error("a write is still pending") }
+    if world.has_pending_requests() { world.scenario_error("a write is still pending") } else { Ok(()) }
 }

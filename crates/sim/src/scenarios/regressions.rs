@@ -59,11 +59,11 @@ fn seeds_reach_their_cases_without_violations() {
         (Case::OverwrittenValueHidden, plain(899_014, 5)),
         (Case::PeerNotYetMember, typed(1_006_945, 0)),
         (Case::ReplacedAfterPurge, typed(2_053_660, 0)),
-        (Case::FloorAheadOfClock, retimed(with_unnoticed_clocks(typed(2_077_345, 0)), 50)),
+        (Case::FloorAheadOfClock, retimed(with_unnoticed_clocks(typed(2_077_345, 0)), 33)),
         (Case::BackupLacksRemovedMember, typed(3_093_636, 0)),
         (Case::TtlUpdateAndDeleteRemoved, typed(3_099_362, 0)),
         (Case::RelaysSwapped, retimed(unpadded(typed(9_001_535, 5)), 190)),
-        (Case::DotOnlyInToken, retimed(plain(68_000_180, 0), 4)),
+        (Case::DotOnlyInToken, retimed(plain(68_000_180, 0), 6)),
         (Case::ResetAtAnotherMember, typed(180, 5)),
     ];
     let (mut failures, mut exemptions) = (Vec::new(), ExemptionCounts::default());

@@ -37,7 +37,7 @@ impl World {
                 let request = OpRequest { host: h(1), key: &key, context_token: None, options };
                 self.put_with_options(request, round.to_string().into(), None);
             }
-            while self.stats.acknowledged_writes < acknowledged || !self.pending_ops.is_empty() {
+            while self.stats.acknowledged_writes < acknowledged || self.has_pending_requests() {
                 self.run_for(STEP).unwrap();
             }
             durations.push(self.now() - started_at);

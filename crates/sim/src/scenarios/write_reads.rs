@@ -59,11 +59,7 @@ impl World {
     /// Starts a write of the first key.
     fn start_default_write(&mut self, host: HostId, kind: OpKind) {
         let options = Some(RequestOptions::new(HowMany::Default));
-        self.read_and_execute(
-            Op { host, key_number: 1, kind, context_token_index: None, options },
-            key(1),
-            None,
-        );
+        self.execute_op(Op { host, key_number: 1, kind, context_token_index: None, options });
     }
 
     fn set_round_trip(&mut self, a: HostId, b: HostId, round_trip: Duration) {
@@ -142,7 +138,7 @@ fn delete_beside_a_replaced_member(world: &mut World) -> Result<(), Violation> {
     }
     let options = Some(RequestOptions { timeout: secs(100), ..RequestOptions::new(HowMany::Quorum) });
     let delete = Op { host: h(3), key_number: 1, kind: OpKind::Delete, context_token_index: None, options };
-    world.read_and_execute(delete, key(1), None);
+    world.execute_op(delete);
     world.run_for(secs(100))?;
     world.check_value_is_deleted()
 }

@@ -11,9 +11,9 @@ use model::{Entry, HowMany, Key};
 use super::{Decision, DecisionError, DecisionOp, await_durable, filter_proposal, split_by_size};
 use crate::core::local::LocalNode;
 use crate::core::quorum::QuorumContext;
-use crate::core::quorum::batches::BatchCoordinator;
+use crate::core::quorum::coordinator::QuorumCoordinator;
 use crate::core::{Action, CoreResponse, PendingOp, QuorumBatch, ReplyId};
-use crate::quorum::{BatchItems, GROUP_BYTES_MAX, QuorumError, write_bytes};
+use crate::quorum::{BatchItems, GROUP_BYTES_MAX, KeyResults, write_bytes};
 use crate::rules::Rule;
 
 /// The copies get at least this long, even if the decision has used up the time of its requests.
@@ -38,8 +38,9 @@ pub(super) struct Chosen {
 struct Commit {
     chosen: Vec<Chosen>,
     is_flushed: bool,
-    /// The result for each proposal.
-    copies: Option<Vec<Result<(), QuorumError>>>,
+    /// The results of the copies that have ended, until their requests are answered.
+    copies: KeyResults,
+    unanswered_count: usize,
 }
 
 impl Commit {
@@ -51,11 +52,11 @@ impl Commit {
         self.chosen.iter().map(|chosen| (chosen.key.clone(), chosen.entry.clone())).collect()
     }
 
-    fn copy(&mut self, id: u64, batches: &mut BatchCoordinator, cx: &mut QuorumContext<'_>) {
+    fn copy(&mut self, id: u64, quorums: &mut QuorumCoordinator, cx: &mut QuorumContext<'_>) {
         let deadline = self.chosen.iter().filter_map(|chosen| chosen.deadline).max().unwrap_or_default();
         let timeout = deadline.saturating_sub(cx.env.now.mono).max(COPY_TIMEOUT_MIN);
         let items = BatchItems::Writes(self.entries());
-        batches.start(
+        quorums.start(
             QuorumBatch {
                 reply: ReplyId::internal(id),
                 items,
@@ -66,7 +67,7 @@ impl Commit {
             cx,
         );
         if !cx.node.config.rules.is_enabled(Rule::DecidedWriteWaitsForCopies) {
-            self.copies = Some(vec![Ok(()); self.chosen.len()]);
+            self.copies = (0..self.chosen.len()).map(|index| (index, Ok(()))).collect();
         }
     }
 }
@@ -82,16 +83,22 @@ impl Commits {
         self.pending.is_empty()
     }
 
-    pub fn start(&mut self, chosen: Vec<Chosen>, batches: &mut BatchCoordinator, cx: &mut QuorumContext<'_>) {
+    pub fn start(
+        &mut self,
+        chosen: Vec<Chosen>,
+        quorums: &mut QuorumCoordinator,
+        cx: &mut QuorumContext<'_>,
+    ) {
         for chosen in split_by_size(chosen, GROUP_BYTES_MAX, |chosen| write_bytes(&chosen.key, &chosen.entry))
         {
             self.last_id += 1;
-            let mut commit = Commit { chosen, is_flushed: false, copies: None };
+            let mut commit =
+                Commit { unanswered_count: chosen.len(), chosen, is_flushed: false, copies: Vec::new() };
             for Chosen { entry, .. } in &commit.chosen {
                 cx.env.clock.observe(entry.context().max_timestamp(), cx.env.now.wall_ms);
             }
             if commit.can_copy_before_flush() {
-                commit.copy(self.last_id, batches, cx);
+                commit.copy(self.last_id, quorums, cx);
             }
             let op = cx.node.register_op(PendingOp::Decision(DecisionOp::CommitStored(self.last_id)));
             // If a read fails, the store has stopped, so the commit gets no flush and fails.
@@ -111,35 +118,39 @@ impl Commits {
         commit.chosen.iter().map(|chosen| chosen.key.clone()).collect()
     }
 
-    pub fn handle_flushed(&mut self, id: u64, batches: &mut BatchCoordinator, cx: &mut QuorumContext<'_>) {
+    pub fn handle_flushed(&mut self, id: u64, quorums: &mut QuorumCoordinator, cx: &mut QuorumContext<'_>) {
         let Some(commit) = self.pending.get_mut(&id) else { return };
         commit.is_flushed = true;
         if !commit.can_copy_before_flush() {
-            commit.copy(id, batches, cx);
+            commit.copy(id, quorums, cx);
         }
-        self.respond_if_complete(id, cx.node);
+        self.respond_if_flushed(id, cx.node);
     }
 
     pub fn handle_copied(&mut self, id: u64, response: CoreResponse, cx: &mut QuorumContext<'_>) {
         let (Some(commit), CoreResponse::Batch(copies)) = (self.pending.get_mut(&id), response) else {
             return;
         };
-        for (chosen, _) in commit.chosen.iter().zip(&copies).filter(|(_, result)| result.is_err()) {
+        let failed = copies.iter().filter(|(_, result)| result.is_err());
+        for chosen in failed.filter_map(|(index, _)| commit.chosen.get(*index)) {
             cx.rumors.enqueue(cx.env.now.mono, chosen.key.clone(), []);
         }
-        commit.copies = Some(copies);
-        self.respond_if_complete(id, cx.node);
+        commit.copies.extend(copies);
+        self.respond_if_flushed(id, cx.node);
     }
 
-    fn respond_if_complete(&mut self, id: u64, node: &mut LocalNode) {
-        let is_complete = |_: &u64, commit: &mut Commit| commit.is_flushed && commit.copies.is_some();
-        let Some((_, commit)) = self.pending.extract_if(id..=id, is_complete).next() else { return };
-        for (Chosen { attempt, replies, .. }, copies) in
-            commit.chosen.into_iter().zip(commit.copies.unwrap_or_default())
-        {
-            for reply in replies {
-                node.respond(reply, CoreResponse::Decision(Ok(Decision { attempt, copies })));
+    /// Answers the requests of the proposals whose copies have ended.
+    fn respond_if_flushed(&mut self, id: u64, node: &mut LocalNode) {
+        let Some(commit) = self.pending.get_mut(&id).filter(|commit| commit.is_flushed) else { return };
+        for (index, copies) in commit.copies.drain(..) {
+            let Some(Chosen { attempt, replies, .. }) = commit.chosen.get_mut(index) else { continue };
+            commit.unanswered_count = commit.unanswered_count.saturating_sub(1);
+            for reply in replies.drain(..) {
+                node.respond(reply, CoreResponse::Decision(Ok(Decision { attempt: *attempt, copies })));
             }
+        }
+        if commit.unanswered_count == 0 {
+            self.pending.remove(&id);
         }
     }
 

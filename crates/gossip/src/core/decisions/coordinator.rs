@@ -19,7 +19,7 @@ use super::{
 };
 use crate::core::local::LocalNode;
 use crate::core::quorum::QuorumContext;
-use crate::core::quorum::batches::BatchCoordinator;
+use crate::core::quorum::coordinator::QuorumCoordinator;
 use crate::core::quorum::counting::should_ignore_response;
 use crate::core::{Action, CoreResponse, Env, PendingOp, ingest, sessions};
 use crate::decisions::{Electorate, Prepare, Proposal, Vote, VoteItems, VoteRequest, VoteResponse, Voter};
@@ -332,7 +332,7 @@ impl Decisions {
     pub(in crate::core) fn handle_op(
         &mut self,
         op: DecisionOp,
-        batches: &mut BatchCoordinator,
+        quorums: &mut QuorumCoordinator,
         cx: &mut QuorumContext<'_>,
     ) {
         match op {
@@ -362,7 +362,7 @@ impl Decisions {
                     }
                 }
             }
-            DecisionOp::CommitFlushed(id) => self.commits.handle_flushed(id, batches, cx),
+            DecisionOp::CommitFlushed(id) => self.commits.handle_flushed(id, quorums, cx),
             DecisionOp::FlushForRemoval => {
                 let rows = cx.node.slots.take_obsolete_rows();
                 await_durable(DecisionOp::RemoveRows(rows), cx.env.store.last_seq(), cx.node);
@@ -375,7 +375,7 @@ impl Decisions {
     }
 
     /// Does all work that is due, and sends the rounds that the last event has made possible.
-    pub(in crate::core) fn poll(&mut self, batches: &mut BatchCoordinator, cx: &mut QuorumContext<'_>) {
+    pub(in crate::core) fn poll(&mut self, quorums: &mut QuorumCoordinator, cx: &mut QuorumContext<'_>) {
         let now = cx.env.now.mono;
         if !cx.node.can_serve_quorum() {
             self.fail_all(cx.node);
@@ -387,7 +387,7 @@ impl Decisions {
         // A sole member needs no response, so its rounds follow each other at once.
         loop {
             self.poll_waiting_keys(cx);
-            if !self.send_outbox(batches, cx) {
+            if !self.send_outbox(quorums, cx) {
                 break;
             }
         }
@@ -573,9 +573,9 @@ impl Decisions {
     }
 
     /// Returns whether there was anything to send.
-    fn send_outbox(&mut self, batches: &mut BatchCoordinator, cx: &mut QuorumContext<'_>) -> bool {
+    fn send_outbox(&mut self, quorums: &mut QuorumCoordinator, cx: &mut QuorumContext<'_>) -> bool {
         let Outbox { prepares, proposals, needs_flush, chosen } = std::mem::take(&mut self.outbox);
-        self.commits.start(chosen, batches, cx);
+        self.commits.start(chosen, quorums, cx);
         if prepares.is_empty() && proposals.is_empty() {
             return false;
         }

@@ -30,13 +30,8 @@ pub(super) struct Availability {
 }
 
 impl Availability {
-    pub fn new(level: HowMany, now: Duration) -> Self {
-        Self {
-            is_optional: level == HowMany::Default,
-            refusers: BTreeSet::new(),
-            started_at: now,
-            checked_at: now,
-        }
+    pub fn new(is_optional: bool, now: Duration) -> Self {
+        Self { is_optional, refusers: BTreeSet::new(), started_at: now, checked_at: now }
     }
 
     /// Returns the peers that the request may ask. In a large cluster, those are the neighbours, so that it opens no connections.

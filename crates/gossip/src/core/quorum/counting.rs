@@ -32,7 +32,7 @@ impl QuorumProgress {
 }
 
 /// The members whose responses a request needs.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct QuorumRequirement {
     /// The other members at the start of the request. Members that join later do not count, because a
     /// majority of the new membership need not intersect a majority of the old one.
@@ -57,6 +57,10 @@ impl QuorumRequirement {
         // one more remote response. The exception is a quorum of one, which the node still serves alone.
         let counts_self = is_write || quorum.of(eligible_peers.len() + 1) == 1 || node.has_complete_data();
         Self { eligible_peers, quorum, is_write, counts_self }
+    }
+
+    pub fn level(&self) -> HowMany {
+        self.quorum
     }
 
     /// Returns whether the request needs a number of zones, instead of members.

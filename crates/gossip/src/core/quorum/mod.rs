@@ -15,12 +15,14 @@
 //! (*rumors*). It then responds to the client, and sends a read repair to the replicas with older data.
 
 mod availability;
-pub(super) mod batches;
+mod batches;
 pub(super) mod coordinator;
 pub(super) mod counting;
 mod delivery;
+mod keys;
 pub(super) mod ranges;
 pub(super) mod replica;
+mod request;
 mod spares;
 mod targets;
 

@@ -20,7 +20,6 @@ use crate::core::decisions::voter::PROMISES_MAX;
 use crate::core::joining::{NAME_CONFLICTS_MAX, PENDING_JOINS_MAX};
 use crate::core::peers::connections::ALTERNATE_ADDRESSES_MAX;
 use crate::core::peers::skew::UNKNOWN_WRITER_SKEWS_MAX;
-use crate::core::quorum::batches::PENDING_BATCHES_MAX;
 use crate::core::quorum::coordinator::{LATE_READS_MAX, PENDING_REQUESTS_MAX};
 use crate::core::quorum::ranges::PENDING_RANGES_MAX;
 use crate::core::{Core, unreplicated};
@@ -224,7 +223,7 @@ impl Core {
 
     /// Returns the size and the limit of each collection that can grow because of remote input. Tests and the
     /// simulator use this to check the limits.
-    pub fn resource_usage(&self) -> [ResourceUsage; 16] {
+    pub fn resource_usage(&self) -> [ResourceUsage; 15] {
         let usage = |name, count, limit| ResourceUsage { name, count, limit };
         // At most one session can be requested per node ID. `id_count` includes former members, because a
         // peer may be removed while a session with it is still requested.
@@ -255,7 +254,6 @@ impl Core {
             usage("pending rumor keys", self.rumors.pending_count(), PENDING_KEYS_MAX),
             usage("awaited rumor responses", self.rumors.awaited_response_count(), AWAITED_RESPONSES_MAX),
             usage("pending quorum requests", self.quorums.pending_count(), PENDING_REQUESTS_MAX),
-            usage("pending batches", self.batches.pending_count(), PENDING_BATCHES_MAX),
             usage("keys that are being decided", self.decisions.key_count(), KEYS_MAX),
             usage("promised ballots", self.decisions.promise_count(), PROMISES_MAX),
             usage("pending range requests", self.range_requests.pending_count(), PENDING_RANGES_MAX),

@@ -357,8 +357,6 @@ impl Node {
             transport: self.transport.clone(),
             events: events_tx,
             written_keys: WrittenKeyQueue::default(),
-            quorum_writes: Default::default(),
-            write_reads: Default::default(),
             decisions: Default::default(),
             monotonic_clock,
             status: status_rx,

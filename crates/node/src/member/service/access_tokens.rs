@@ -14,7 +14,7 @@ use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 use transport::access_token::{AccessToken, OPERATOR_NAME, key_prefix};
 
 use super::MemberService;
-use super::edit::edit_key;
+use super::write::edit_and_replicate;
 use crate::host::disk::disk_space::ROOM_BYTES_MIN;
 use crate::replica::Replica;
 use crate::replica::access_tokens::{
@@ -81,11 +81,11 @@ pub(super) async fn store_secret(
     let store = async {
         let write =
             service.admit_write(&WriteOptions { timeout, ..WriteOptions::internal(HowMany::Quorum) })?;
-        let ((), updated) =
-            edit_key(&write.serving, key, |entry, editor| Ok((Some(edit(entry, editor)?), ()))).await?;
-        write.announce(key, &updated);
-        let now = write.serving.member.replica.now_for_expiry();
-        match write.acknowledge(key, &updated).await {
+        let replica = std::sync::Arc::clone(&write.host().member.replica);
+        let (updated, copies) =
+            edit_and_replicate(write, key, |entry, editor| Ok((Some(edit(entry, editor)?), ()))).await?;
+        let now = replica.now_for_expiry();
+        match copies.finish().await {
             // The secret will spread even if too few members have confirmed it, so the client needs it.
             Ok(_) | Err(ServiceError::TooFewCopies { .. }) => {}
             Err(error) => return Err(error),
@@ -166,14 +166,12 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
         ..single_node_options.clone()
     };
     // A successful result says whether a quorum has the delete.
-    let mut result =
-        match service.write(&key, None, &quorum_options, WriteOp::Delete, |_, _, _| ()).await.map(|_| true) {
-            Err(ServiceError::TooFewMembers { .. }) => service
-                .write(&key, None, &single_node_options, WriteOp::Delete, |_, _, _| ())
-                .await
-                .map(|_| false),
-            result => result,
-        };
+    let mut result = match service.write(&key, &quorum_options, WriteOp::Delete).await.map(|_| true) {
+        Err(ServiceError::TooFewMembers { .. }) => {
+            service.write(&key, &single_node_options, WriteOp::Delete).await.map(|_| false)
+        }
+        result => result,
+    };
     // The delete does not cover the new secret of a rotation that this member has missed. A quorum read fetches that for a second
     // delete. It comes last, so that slow members cannot delay the first one.
     let read = fetch_from_majority(service, key.clone());
@@ -184,8 +182,7 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
         Err(_) => false,
     };
     if has_read_quorum {
-        let second =
-            service.write(&key, None, &quorum_options, WriteOp::Delete, |_, _, _| ()).await.map(|_| true);
+        let second = service.write(&key, &quorum_options, WriteOp::Delete).await.map(|_| true);
         if !matches!(second, Err(ServiceError::ConditionFailed { .. })) {
             result = second;
         }
@@ -221,7 +218,7 @@ async fn replicate_tombstone(
 ) -> Result<bool, ServiceError> {
     let conditions = Preconditions { if_none_match: Some(Tags::Any), ..Preconditions::default() };
     let options = WriteOptions { conditions, ..quorum_options };
-    match service.write(key, None, &options, WriteOp::Delete, |_, _, _| ()).await {
+    match service.write(key, &options, WriteOp::Delete).await {
         Ok(_) => Ok(true),
         Err(ServiceError::TooFewCopies { .. } | ServiceError::ConditionFailed { .. }) => Ok(false),
         Err(error) => Err(error),

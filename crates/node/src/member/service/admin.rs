@@ -13,7 +13,7 @@ use super::{MemberService, import};
 impl MemberService {
     pub async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
         let options = WriteOptions { author: request.author.clone(), ..WriteOptions::internal(HowMany::ONE) };
-        let write = self.admit_change(&options, Cause::Import)?.for_many_keys();
+        let write = self.admit_change(&options, self.recorder(&options, Cause::Import))?;
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
             self.node_state
@@ -29,7 +29,7 @@ impl MemberService {
 
     pub async fn recover(&self, request: service::RecoveryRequest) -> Result<api::Recovered, ServiceError> {
         let options = WriteOptions { author: request.author.clone(), ..WriteOptions::internal(HowMany::ONE) };
-        let write = self.admit_change(&options, Cause::Import)?.for_many_keys();
+        let write = self.admit_change(&options, self.recorder(&options, Cause::Import))?;
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|saved| saved.entry.siblings());
             self.node_state

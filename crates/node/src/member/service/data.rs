@@ -13,35 +13,80 @@ use service::{
     UpdateRequest,
 };
 
-use super::decided_writes::unexpected_outcome;
+use super::decided_writes::{is_conditional, options_of, unexpected_outcome};
 use super::quorum::ReadResult;
-use super::write::to_put_op;
+use super::write_group::{KeyWrite, to_put_op};
 use super::{MemberService, ServingMember, batch, range_delete};
 use crate::member::state::latency::RequestTimer;
 use crate::replica::{LocalRead, operations};
 
 impl MemberService {
     pub async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
-        if request.options.conditions.is_empty() || !self.needs_votes(&request.options) {
-            return self.put_locally(request).await;
-        }
-        match self.decide_write(BatchOperation::Put(request)).await? {
+        match self.write_one(BatchOperation::Put(request)).await? {
             (BatchOutcome::Put(response), shortfall) => Ok(PutResponse { shortfall, ..response }),
             _ => Err(unexpected_outcome()),
         }
     }
 
-    /// Like [`Self::put`], but this node checks any conditions by itself.
-    pub(super) async fn put_locally(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
-        self.check_space_for_put(&request)?;
-        let (key, context) = (request.key.clone(), request.context.clone());
-        let options = request.options.clone();
-        let respond = |serving: &ServingMember, effect, entry: &Entry| {
-            serving.put_response(&key, !options.conditions.is_empty(), effect, entry)
+    pub async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
+        match self.write_one(BatchOperation::Delete(request)).await? {
+            (BatchOutcome::Delete(response), shortfall) => Ok(DeleteResponse { shortfall, ..response }),
+            _ => Err(unexpected_outcome()),
+        }
+    }
+
+    async fn write_one(
+        &self,
+        mut operation: BatchOperation,
+    ) -> Result<(BatchOutcome, Shortfall), ServiceError> {
+        if is_conditional(&operation)
+            && options_of(&mut operation).is_some_and(|options| self.needs_votes(options))
+        {
+            return self.decide_write(operation).await;
+        }
+        self.write_directly(operation).await
+    }
+
+    /// Executes a write whose conditions, if it has any, this node checks by itself.
+    pub(super) async fn write_directly(
+        &self,
+        mut operation: BatchOperation,
+    ) -> Result<(BatchOutcome, Shortfall), ServiceError> {
+        let options = options_of(&mut operation).ok_or_else(unexpected_outcome)?.clone();
+        let context_token = match &operation {
+            BatchOperation::Put(PutRequest { context, .. })
+            | BatchOperation::Delete(DeleteRequest { context, .. }) => context.clone(),
+            BatchOperation::Update(_) | BatchOperation::Get(..) => None,
         };
-        let (response, shortfall) =
-            self.write(&key, context.as_deref(), &options, to_put_op(request), respond).await?;
-        Ok(PutResponse { shortfall, ..response })
+        let write = self.to_key_write(operation)?;
+        if let KeyWrite::Plain(key, plain) = &write {
+            self.catch_up(key, plain, context_token).await;
+        }
+        self.write_and_wait(&options, write).await
+    }
+
+    /// Makes the checks of a write for which its entry does not matter.
+    pub(super) fn to_key_write(&self, operation: BatchOperation) -> Result<KeyWrite, ServiceError> {
+        let member = || self.node_state.member().ok_or_else(|| self.not_ready_error());
+        match operation {
+            BatchOperation::Put(mut request) => {
+                self.check_space_for_put(&request)?;
+                let key = request.key.clone();
+                let context = request.context.take();
+                let options = std::mem::take(&mut request.options);
+                let write = member()?.plain_write(&key, to_put_op(request), context.as_deref(), &options)?;
+                Ok(KeyWrite::Plain(key, write))
+            }
+            BatchOperation::Delete(DeleteRequest { key, context, options }) => {
+                let write = member()?.plain_write(&key, WriteOp::Delete, context.as_deref(), &options)?;
+                Ok(KeyWrite::Plain(key, write))
+            }
+            BatchOperation::Update(request) => {
+                self.check_space_for_operation(&request.key, &request.operation)?;
+                Ok(KeyWrite::Update(request))
+            }
+            BatchOperation::Get(..) => Err(unexpected_outcome()),
+        }
     }
 
     pub(super) fn check_space_for_put(&self, request: &PutRequest) -> Result<(), ServiceError> {
@@ -54,7 +99,7 @@ impl MemberService {
         }
         // `member` is this node's state as a cluster member. `watermark` is the time up to which every member
         // has every write.
-        let ServingMember { member, snapshot: ServingSnapshot { watermark, .. }, .. } =
+        let ServingMember { member, snapshot: ServingSnapshot { watermark, .. } } =
             self.member_for_access(AccessKind::Read)?;
         let quorum = member.resolve_quorum(options.r.or(HowMany::ONE), options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
@@ -108,30 +153,6 @@ impl MemberService {
             )
         };
         Ok(entry.map(build).transpose()?.map(|response| GetResponse { memory, ..response }))
-    }
-
-    pub async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
-        if request.options.conditions.is_empty() || !self.needs_votes(&request.options) {
-            return self.delete_locally(request).await;
-        }
-        match self.decide_write(BatchOperation::Delete(request)).await? {
-            (BatchOutcome::Delete(response), shortfall) => Ok(DeleteResponse { shortfall, ..response }),
-            _ => Err(unexpected_outcome()),
-        }
-    }
-
-    /// Like [`Self::delete`], but this node checks any conditions by itself.
-    pub(super) async fn delete_locally(
-        &self,
-        request: DeleteRequest,
-    ) -> Result<DeleteResponse, ServiceError> {
-        let DeleteRequest { key, context, options } = request;
-        let respond = |serving: &ServingMember, effect, entry: &Entry| {
-            serving.delete_response(&key, !options.conditions.is_empty(), effect, entry)
-        };
-        let (response, shortfall) =
-            self.write(&key, context.as_deref(), &options, WriteOp::Delete, respond).await?;
-        Ok(DeleteResponse { shortfall, ..response })
     }
 
     pub async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {

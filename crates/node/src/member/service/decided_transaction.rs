@@ -184,15 +184,23 @@ impl DecidedPart<'_> {
         decided: Decided,
     ) -> Result<VecDeque<StepResult>, ServiceError> {
         let is_changed = decided.result.is_changed();
-        let Decided { serving, result, shortfall } = decided;
-        let effect = result.effect.map_err(|rejection| rejection_error(&serving.member, key, rejection))?;
+        let Decided { host, result, shortfall } = decided;
+        let effect = result.effect.map_err(|rejection| rejection_error(&host.member, key, rejection))?;
         let DecidedEffect::Operations(outcomes) = effect else { return Err(unexpected_outcome()) };
         for (operation, outcome) in operations.iter().zip(&outcomes) {
             if let Ok(outcome) = outcome {
-                record_removals(&serving, key, operation, outcome.number, &result.after, is_changed);
+                record_removals(
+                    &host.member,
+                    &host.recorder,
+                    key,
+                    operation,
+                    outcome.number,
+                    &result.after,
+                    is_changed,
+                );
             }
         }
-        self.writes.extend(serving.member.last_write(&result.after).map(|dot| (key.clone(), dot)));
+        self.writes.extend(host.member.last_write(&result.after).map(|dot| (key.clone(), dot)));
         self.shortfall = self.shortfall.and(shortfall);
         Ok(outcomes.into_iter().map(|outcome| outcome.map_err(operation_error)).collect())
     }

@@ -11,7 +11,8 @@ use super::MemberService;
 use super::decision::{Decided, PendingDecision};
 use super::edit::rejection_error;
 use super::update::record_removals;
-use super::write::{record_delete, to_put_op};
+use super::write_group::{record_delete, to_put_op};
+use super::write_host::WriteHost;
 use crate::replica::errors::operation_error;
 
 /// One request has at most this many writes in flight.
@@ -29,7 +30,7 @@ pub(super) fn is_conditional(operation: &BatchOperation) -> bool {
     }
 }
 
-fn options_of(operation: &mut BatchOperation) -> Option<&mut WriteOptions> {
+pub(super) fn options_of(operation: &mut BatchOperation) -> Option<&mut WriteOptions> {
     match operation {
         BatchOperation::Put(request) => Some(&mut request.options),
         BatchOperation::Delete(request) => Some(&mut request.options),
@@ -153,26 +154,8 @@ impl MemberService {
     async fn finish_decided_write(&self, operation: BatchOperation, pending: PendingDecision) -> WriteResult {
         match self.finish_decision(pending).await? {
             Some(decided) => to_response(&operation, decided),
-            None => Box::pin(self.check_locally(operation)).await,
-        }
-    }
-
-    /// Its shortfall is counted twice in a batch, which happens only while the members change.
-    async fn check_locally(&self, operation: BatchOperation) -> WriteResult {
-        match operation {
-            BatchOperation::Put(request) => self
-                .put_locally(request)
-                .await
-                .map(|response| (BatchOutcome::Put(response.clone()), response.shortfall)),
-            BatchOperation::Delete(request) => self
-                .delete_locally(request)
-                .await
-                .map(|response| (BatchOutcome::Delete(response.clone()), response.shortfall)),
-            BatchOperation::Update(request) => {
-                let (response, shortfall) = self.start_local_update(request).await?.finish().await?;
-                Ok((BatchOutcome::Update(response), shortfall))
-            }
-            BatchOperation::Get(..) => Err(unexpected_outcome()),
+            // Its shortfall is counted twice, which happens only while the members change.
+            None => Box::pin(self.write_directly(operation)).await,
         }
     }
 }
@@ -180,8 +163,8 @@ impl MemberService {
 fn to_response(operation: &BatchOperation, decided: Decided) -> WriteResult {
     let fence = decided.fence();
     let is_changed = decided.result.is_changed();
-    let Decided { serving, result, shortfall } = decided;
-    let member = &serving.member;
+    let Decided { host, result, shortfall } = decided;
+    let WriteHost { member, recorder, .. } = &*host;
     let entry = &result.after;
     let outcome = match (operation, result.effect) {
         (
@@ -195,7 +178,7 @@ fn to_response(operation: &BatchOperation, decided: Decided) -> WriteResult {
             ..member.build_put_response(&request.key, effect.created, entry)
         }),
         (BatchOperation::Delete(request), Ok(DecidedEffect::Plain(effect))) => {
-            record_delete(&serving, &request.key, effect);
+            record_delete(recorder, &request.key, &WriteOp::Delete, effect);
             BatchOutcome::Delete(DeleteResponse {
                 fence,
                 ..member.build_delete_response(&request.key, entry)
@@ -205,7 +188,8 @@ fn to_response(operation: &BatchOperation, decided: Decided) -> WriteResult {
             let outcome = outcomes.pop().ok_or_else(unexpected_outcome)?.map_err(operation_error);
             if let Ok(outcome) = &outcome {
                 record_removals(
-                    &serving,
+                    member,
+                    recorder,
                     &request.key,
                     &request.operation,
                     outcome.number,

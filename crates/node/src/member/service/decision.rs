@@ -6,7 +6,6 @@ use std::time::Duration;
 use command::test_timeouts::response_timeout;
 use futures_util::FutureExt;
 use gossip::core::{CoreResponse, Decision, DecisionError, DecisionRequest};
-use gossip::policy::write_groups::needs_single_request;
 use gossip::quorum::QuorumError;
 use model::{HowMany, Key, Preconditions};
 use requests::decided::{AttemptResult, DecidedEdit, DecidedRequest, needs_votes};
@@ -15,9 +14,10 @@ use service::{MemoryPermit, ServiceError, Shortfall, WriteOptions};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::admission::AdmittedWrite;
+use super::MemberService;
 use super::quorum::{DEFAULT_TIMEOUT, TIMEOUT_MARGIN};
-use super::{MemberService, ServingMember};
+use super::write_host::{Write, WriteHost};
+use crate::member::history::Recorder;
 use crate::member::state::ActiveMember;
 
 /// The attempt that has taken effect, with the result of copying its entry.
@@ -39,7 +39,7 @@ impl SubmittedRequest {
 /// A write that a majority is deciding. It may take effect even if this value is dropped.
 pub(super) struct PendingDecision {
     key: Key,
-    write: AdmittedWrite,
+    write: Write,
     submitted: SubmittedRequest,
     memory: Arc<MemoryPermit>,
 }
@@ -53,7 +53,7 @@ impl PendingDecision {
 
 /// A write that a majority has decided. It is as durable as its options require.
 pub(super) struct Decided {
-    pub serving: ServingMember,
+    pub host: Arc<WriteHost>,
     pub result: AttemptResult,
     pub shortfall: Shortfall,
 }
@@ -87,11 +87,12 @@ impl MemberService {
         options: &WriteOptions,
         build_edit: impl FnOnce(&ActiveMember) -> Result<DecidedEdit, ServiceError>,
     ) -> Result<PendingDecision, ServiceError> {
-        let memory = Arc::new(self.reserve_for_replication(key, options).await?);
-        let write = self.admit_write(options)?.without_timer();
-        let edit = build_edit(&write.serving.member)?;
+        let memory = Arc::new(self.reserve_for_decision(key).await?);
+        let write = self.admit_write(options)?;
+        let edit = build_edit(&write.host().member)?;
         let submitted = submit(
-            &write.serving,
+            write.host(),
+            write.snapshot(),
             key,
             edit,
             options.conditions.clone(),
@@ -100,6 +101,12 @@ impl MemberService {
         )
         .await?;
         Ok(PendingDecision { key: key.clone(), write, submitted, memory })
+    }
+
+    /// Reserves memory for the stored entry, which a decision holds while it waits for other members. A small write can have a
+    /// large entry. Call this before the admission, which starts the write's timeout.
+    async fn reserve_for_decision(&self, key: &Key) -> Result<MemoryPermit, ServiceError> {
+        Box::pin(self.abort_on_disk_hang(self.replica_for_read()?.reserve_for_entry(key))).await
     }
 
     /// Returns `None` if this node must check the conditions by itself.
@@ -112,25 +119,15 @@ impl MemberService {
             Ok(outcome) => outcome,
             Err(DecisionError::NoVoters) => return Ok(None),
             Err(DecisionError::OutcomeUnknown) => return Err(ServiceError::OutcomeUnknown),
-            Err(DecisionError::NoMajority) => return Err(write.serving.member.undecided_error()),
+            Err(DecisionError::NoMajority) => return Err(write.host().member.undecided_error()),
         };
-        let (serving, quorum) = write.into_parts();
-        let member = &serving.member;
-        let needs_more_copies = match quorum.consistency_level {
-            HowMany::Default => needs_single_request(copies, quorum.remaining_time()),
-            HowMany::TwoZones => true,
-            _ => {
-                copies.is_err() || quorum.required > HowMany::Default.of(member.status.borrow().members.len())
-            }
+        let host = Arc::clone(write.host());
+        let shortfall = if result.is_changed() {
+            write.replicate_decided(&key, &result.after, copies).await?
+        } else {
+            Shortfall::default()
         };
-        let shortfall = match result.is_changed() {
-            true if needs_more_copies => {
-                Box::pin(member.replicate_write(quorum, &key, result.after.clone())).await?
-            }
-            true => quorum.replication_result(copies)?,
-            false => Shortfall::default(),
-        };
-        Ok(Some(Decided { serving, result, shortfall }))
+        Ok(Some(Decided { host, result, shortfall }))
     }
 
     /// Waits until the store has every conditional write to `key` that any earlier request has seen. Returns the level of the
@@ -140,23 +137,32 @@ impl MemberService {
         key: &Key,
         timeout: Option<Duration>,
     ) -> Result<HowMany, ServiceError> {
-        let serving = self.member_for_access(AccessKind::Read)?;
-        if !needs_votes(HowMany::Linearizable, &serving.member.status.borrow()) {
+        let snapshot = self.member_for_access(AccessKind::Read)?.snapshot;
+        let host = self.write_host(Recorder::default())?;
+        if !needs_votes(HowMany::Linearizable, &host.member.status.borrow()) {
             return Ok(HowMany::Quorum);
         }
         // The protocol thread blocks if the disk hangs.
         if let Some(reason) = self.node_state.watchdog.hang_reason() {
             return Err(ServiceError::NotReady { reason });
         }
-        match submit(&serving, key, DecidedEdit::read(), Preconditions::default(), timeout, Arc::default())
-            .await?
-            .outcome()
-            .await
+        match submit(
+            &host,
+            snapshot,
+            key,
+            DecidedEdit::read(),
+            Preconditions::default(),
+            timeout,
+            Arc::default(),
+        )
+        .await?
+        .outcome()
+        .await
         {
             Ok(_) => Ok(HowMany::ONE),
             Err(DecisionError::NoVoters) => Ok(HowMany::Quorum),
             Err(DecisionError::NoMajority | DecisionError::OutcomeUnknown) => {
-                Err(serving.member.undecided_error())
+                Err(host.member.undecided_error())
             }
         }
     }
@@ -164,14 +170,14 @@ impl MemberService {
 
 /// The protocol holds `memory` until it has finished, even if the client has gone.
 async fn submit(
-    serving: &ServingMember,
+    WriteHost { member, recorder, .. }: &WriteHost,
+    snapshot: ServingSnapshot,
     key: &Key,
     edit: DecidedEdit,
     conditions: Preconditions,
     timeout: Option<Duration>,
     memory: Arc<MemoryPermit>,
 ) -> Result<SubmittedRequest, ServiceError> {
-    let member = &serving.member;
     let deadline = Instant::now() + timeout.unwrap_or_else(|| response_timeout(DEFAULT_TIMEOUT));
     let permit = timeout_at(deadline, member.decisions.acquire())
         .await
@@ -180,15 +186,14 @@ async fn submit(
         .ok_or(ServiceError::Overloaded)?;
     let quotas = member.replica.blocking_limiter.run(|| member.quotas.current(&member.replica.store)).await;
     let quotas = quotas.map_err(|error| member.handle_write_error(&error))?;
-    let is_expiry_confirmed = !member.status.borrow().is_clock_ahead_of_a_peer;
-    let snapshot = ServingSnapshot { is_expiry_confirmed, ..serving.snapshot };
+    let snapshot = snapshot.for_decision(&member.status.borrow());
     let request =
         Arc::new(DecidedRequest::new(key.clone(), edit, conditions, member.limits, snapshot, quotas));
     let (outcome_tx, outcome) = oneshot::channel();
     // The protocol thread records the change, so the history has it in order, and also if the client has gone.
     let respond = {
         let request = Arc::clone(&request);
-        let recorder = serving.recorder.clone();
+        let recorder = recorder.clone();
         let key = key.clone();
         move |response| {
             let outcome = to_outcome(response, &request);

@@ -53,9 +53,7 @@ impl MemberService {
         let previous = Lineage::of_member(replica.cluster, replica.read_entry(&key).await?.as_ref());
         let value = reset_value(replaces.or(previous.replaces));
         let put = WriteOp::Put { value, content_type: None, ttl: None, add_as_sibling: false };
-        let (entry, _) = self
-            .write(&key, None, &WriteOptions::internal(HowMany::ONE), put, |_, _, entry| entry.clone())
-            .await?;
+        let entry = self.write(&key, &WriteOptions::internal(HowMany::ONE), put).await?;
         let lineage = Lineage::of_member(replica.cluster, Some(&entry));
         let generation = rfc3339(lineage.generation.millis()).unwrap_or_default();
         Ok(FollowersReset { generation, replaces: lineage.replaces })

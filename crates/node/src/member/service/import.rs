@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused, Skipped};
 use model::{Entry, ExportEntry, Key, Kind, Sibling};
+use requests::WriteCoordinator;
 use requests::coordinator::WriteLimitError;
 use requests::import::{ImportOptions, ImportStatus, ImportedEntry, import_entry};
 use requests::locks::{LockPolicy, LockVerdict};
@@ -12,9 +13,8 @@ use service::{Author, ImportRequest, ServiceError};
 use storage::{Seq, StoreError};
 
 use super::MemberService;
-use super::admission::MultiKeyWrite;
-use super::edit::{reserve_clock, with_coordinator};
 use super::recreate::Recreation;
+use super::write_host::Write;
 use crate::replica::export::CHUNK_BYTES;
 use crate::replica::tree::entry_hash;
 
@@ -25,10 +25,10 @@ const IMPORT_CHUNK_ROWS: usize = 512;
 /// setting.
 pub(super) async fn import(
     service: &MemberService,
-    write: MultiKeyWrite,
+    write: Write,
     request: ImportRequest,
 ) -> Result<Imported, ServiceError> {
-    let is_same_cluster = request.header.cluster == write.serving.member.replica.cluster;
+    let is_same_cluster = request.header.cluster == write.host().member.replica.cluster;
     let mut importer = Importer {
         write,
         options: ImportOptions {
@@ -54,8 +54,10 @@ pub(super) async fn import(
         // An import can have thousands of entries, and must not starve other tasks.
         tokio::task::yield_now().await;
     }
-    importer.write.record_load(importer.last_seq);
-    if let Err(error) = importer.write.wait_durable().await {
+    // A bulk load does not schedule its flush.
+    drop(importer.write.host().member.replica.flusher.wait_durable(importer.last_seq));
+    importer.write.depend_on(importer.last_seq);
+    if let Err(error) = importer.write.flush().await {
         return Err(importer.partial_import_error(error));
     }
     importer.create_conditionally(service, &request.author).await;
@@ -73,7 +75,7 @@ struct EntryOutcome {
 }
 
 struct Importer {
-    write: MultiKeyWrite,
+    write: Write,
     options: ImportOptions,
     policy: LockPolicy,
     report: Imported,
@@ -104,7 +106,7 @@ impl Importer {
         // If the export comes from this cluster, the import adds the entry's original dots (write IDs) to the
         // key's causal context, which marks those writes as seen. A forged dot could thus make an unrelated
         // write count as replaced, so the entry's keyed hash is verified first.
-        let digest_key = &self.write.serving.member.replica.digest_key;
+        let digest_key = &self.write.host().member.replica.digest_key;
         if self.options.is_same_cluster && entry_hash(entry.digest(key, digest_key), &digest_key.0) != *hash {
             return Err("the entry claims to come from this cluster, but its hash is not valid");
         }
@@ -117,26 +119,26 @@ impl Importer {
     }
 
     async fn import_chunk(&mut self, mut chunk: Vec<(Key, Entry)>) -> Result<(), ServiceError> {
-        let member = &Arc::clone(&self.write.serving.member);
+        let member = &Arc::clone(&self.write.host().member);
         while !chunk.is_empty() {
-            member.wait_for_write_capacity().await;
-            let (outcomes, result) = member.replica.blocking_limiter.run_write(|| self.load(&chunk)).await;
-            let (mut retries, mut reservation) = (Vec::new(), None);
+            let load = self.write.change(|coordinator| {
+                let (outcomes, result) = self.load(coordinator, &chunk);
+                let mut attempted = outcomes.iter().flatten();
+                match (attempted.next(), attempted.next(), &result) {
+                    (Some(Err(OperationError::NeedsReservation(required))), None, Ok(_)) => Err(*required),
+                    _ => Ok((outcomes, result)),
+                }
+            });
+            let (outcomes, result) = load.await?;
+            let mut retries = Vec::new();
             for ((key, exported), outcome) in chunk.into_iter().zip(outcomes) {
                 match outcome {
                     Some(Ok(outcome)) => self.record(key, exported, outcome),
-                    Some(Err(OperationError::NeedsReservation(required))) => {
-                        reservation = Some(required);
-                        retries.push((key, exported));
-                    }
+                    Some(Err(OperationError::NeedsReservation(_))) | None => retries.push((key, exported)),
                     Some(Err(error)) => self.reject(&key, error.to_string()),
-                    None => retries.push((key, exported)),
                 }
             }
             self.last_seq = result.map_err(|error| member.handle_write_error(&error))?;
-            if let Some(reservation) = reservation {
-                reserve_clock(member, reservation).await?;
-            }
             chunk = retries;
         }
         Ok(())
@@ -200,11 +202,15 @@ impl Importer {
 
     /// Loads a chunk, and returns each entry's outcome and the sequence number that covers them. The load skips all
     /// entries after the first that needs a clock reservation, so that writes to the same key keep their order.
-    fn load(&self, chunk: &[(Key, Entry)]) -> (Vec<Option<EntryResult>>, Result<Seq, StoreError>) {
-        let store = &self.write.serving.member.replica.store;
+    fn load(
+        &self,
+        coordinator: &WriteCoordinator<'_>,
+        chunk: &[(Key, Entry)],
+    ) -> (Vec<Option<EntryResult>>, Result<Seq, StoreError>) {
+        let store = &self.write.host().member.replica.store;
         let mut outcomes: Vec<_> = chunk.iter().map(|_| None).collect();
         let mut needs_reservation = false;
-        let recorder = &self.write.serving.recorder;
+        let recorder = &self.write.host().recorder;
         let result = store.load_with(chunk, |index, stored_entry, exported| {
             let (Some(outcome), Some((key, _)), false) =
                 (outcomes.get_mut(index), chunk.get(index), needs_reservation)
@@ -221,7 +227,7 @@ impl Importer {
                 };
                 Ok((imported, verdict))
             };
-            match with_coordinator(&self.write.serving, |coordinator| coordinator.with_editor(import)) {
+            match coordinator.with_editor(import) {
                 Ok((ImportedEntry { statuses, entry }, verdict)) => {
                     let new_entry = if verdict == LockVerdict::Write { entry } else { None };
                     *outcome = Some(Ok(EntryOutcome { statuses, is_changed: new_entry.is_some(), verdict }));

@@ -83,9 +83,8 @@ impl MemberService {
             }
             // The other members serve again as soon as they learn that the loss is accepted, so they need the delete first.
             let everywhere = WriteOptions::internal(HowMany::All);
-            if self.write(&key, None, &everywhere, WriteOp::Delete, |_, _, _| ()).await.is_err() {
-                self.write(&key, None, &WriteOptions::internal(HowMany::ONE), WriteOp::Delete, |_, _, _| ())
-                    .await?;
+            if self.write(&key, &everywhere, WriteOp::Delete).await.is_err() {
+                self.write(&key, &WriteOptions::internal(HowMany::ONE), WriteOp::Delete).await?;
             }
             tracing::warn!(target: "audit", token = %name, "an access token was revoked, because a loss of data may have brought it back");
         }

@@ -3,7 +3,6 @@
 
 pub mod access_tokens;
 mod admin;
-mod admission;
 mod batch;
 mod data;
 mod decided_transaction;
@@ -17,8 +16,6 @@ mod leave_evict;
 mod loss;
 mod peer_http;
 pub(super) mod quorum;
-mod quorum_batches;
-mod quorum_writes;
 mod quotas;
 mod range_delete;
 mod recovery;
@@ -27,19 +24,20 @@ mod repairs;
 mod reports;
 mod responses;
 mod roster;
+mod steps;
 pub mod token_rotation;
 mod transaction;
 mod tree;
 mod update;
 mod write;
 mod write_group;
-mod write_reads;
+mod write_host;
+mod write_queue;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use http_api::ClientDrain;
-use model::Dot;
 use parking_lot::Mutex;
 use requests::{AccessKind, ServingSnapshot};
 use service::ServiceError;
@@ -47,7 +45,8 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::reports::MemberReports;
-use super::history::Recorder;
+use self::write_host::ReplicationPermits;
+use self::write_queue::SharedQueue;
 use super::state::{ActiveMember, NodeState};
 use crate::replica::Replica;
 
@@ -58,8 +57,8 @@ pub struct MemberService {
     client_drain: ClientDrain,
     /// Cancelled when the node starts to shut down.
     pub draining: CancellationToken,
-    /// Limits the quorum requests of all operations on many keys.
-    pub(crate) replication_permits: Arc<Semaphore>,
+    write_queue: Arc<SharedQueue>,
+    replication_permits: Arc<ReplicationPermits>,
     history_permits: Arc<Semaphore>,
     /// The names of the tokens whose last revocation at this member lacked a majority. Its repetition can therefore succeed.
     unconfirmed_revocations: Arc<Mutex<BTreeSet<String>>>,
@@ -73,16 +72,6 @@ pub struct MemberService {
 pub(crate) struct ServingMember {
     pub member: Arc<ActiveMember>,
     pub snapshot: ServingSnapshot,
-    pub recorder: Recorder,
-    /// Whether this node's own check of a condition is the majority's, because it is the only member.
-    pub is_majority: bool,
-}
-
-impl ServingMember {
-    /// Returns the fencing token of a conditional write that this node has checked by itself.
-    fn fence(&self, is_conditional: bool, write: Option<Dot>) -> Option<u64> {
-        if is_conditional && self.is_majority { write.map(|dot| dot.hlc.as_u64()) } else { None }
-    }
 }
 
 impl MemberService {
@@ -92,7 +81,8 @@ impl MemberService {
             node_state,
             client_drain,
             draining,
-            replication_permits: Arc::new(Semaphore::new(quorum_batches::IN_FLIGHT_MAX)),
+            write_queue: Arc::default(),
+            replication_permits: Arc::default(),
             history_permits: Arc::new(Semaphore::new(history::CONCURRENT_TASKS_MAX)),
             unconfirmed_revocations: Arc::default(),
             is_for_recovery: false,
@@ -132,14 +122,7 @@ impl MemberService {
             return Err(self.not_ready_error());
         }
         let snapshot = requests::serving_snapshot(&member.status.borrow(), access, member.limits.rules);
-        snapshot
-            .map(|snapshot| ServingMember {
-                member,
-                snapshot,
-                recorder: Recorder::default(),
-                is_majority: false,
-            })
-            .ok_or_else(|| self.not_ready_error())
+        Ok(ServingMember { snapshot: snapshot.ok_or_else(|| self.not_ready_error())?, member })
     }
 
     /// Returns an error if the disk is too full for client writes. Deletes and repairs skip this check,

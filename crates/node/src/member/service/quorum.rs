@@ -1,4 +1,4 @@
-//! The quorum that a request names with its `r` or `w` parameter, and quorum reads.
+//! Quorum reads, and the timeouts of all requests that wait for other members.
 //!
 //! A quorum read first compares the digest of the local entry with the peers' digests. If a digest differs or
 //! a peer is slow, it runs a *full read*, which merges the members' entries. Full reads run
@@ -9,23 +9,18 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use command::test_timeouts::response_timeout;
-use gossip::core::{CoreResponse, Event, QuorumBatch, QuorumRead, QuorumWrite, ReplyId};
-use gossip::membership::MembershipVersion;
+use gossip::core::{CoreResponse, Event, QuorumRead};
 use gossip::policy::digest_reads::{DigestRead, DigestReadProgress, DigestResponder};
-use gossip::policy::write_groups::GroupedRequest;
-use gossip::policy::write_reads::read_level;
-use gossip::quorum::{BatchItems, DigestCheck, QuorumError};
+use gossip::quorum::{DigestCheck, QuorumError};
 use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
-use requests::{TooFewMembers, required_members};
-use service::{ServiceError, Shortfall};
+use requests::pipeline::{Quorum, Terms};
+use service::ServiceError;
 use storage::Seq;
 use tokio::sync::Notify;
 use transport::{RpcHandler, RpcReply};
 
 use crate::host::traces::ReplicaSpan;
 use crate::member::state::pending_requests::NoResponseError;
-use crate::member::state::quorum_writes::{QueuedWrite, ResultSender};
-use crate::member::state::write_reads::QueuedRead;
 use crate::member::state::{ActiveMember, NodeState};
 use crate::replica::Replica;
 
@@ -37,18 +32,12 @@ const DEFAULT_LEVEL_TIMEOUT: Duration = service::TIMEOUT_MAX;
 /// itself, so the margin only matters if the protocol has stopped.
 pub(super) const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
-/// The number of members that a request needs, with the request's timeout and trace span.
-#[derive(Debug, Clone, Copy)]
-pub struct Quorum {
-    /// The number of members, including this node. At least 1.
-    pub required: usize,
-    /// The client's `r` or `w` parameter. `HowMany` is the public name of the consistency level.
-    pub(super) consistency_level: HowMany,
-    /// The membership version from which `required` was computed.
-    membership_version: MembershipVersion,
-    started_at: Instant,
-    timeout: Duration,
-    trace: Option<SpanRef>,
+/// Returns how long a request with this level waits for other members.
+pub(super) fn timeout_or_default(timeout: Option<Duration>, level: HowMany) -> Duration {
+    timeout.unwrap_or_else(|| match level {
+        HowMany::Default => DEFAULT_LEVEL_TIMEOUT,
+        _ => response_timeout(DEFAULT_TIMEOUT),
+    })
 }
 
 /// Where the result of a read that involves other members is.
@@ -58,92 +47,6 @@ pub enum ReadResult {
     Merged(Option<Entry>),
     /// The merged entry is large, so the caller must reserve memory and read it from the store.
     Stored,
-}
-
-impl Quorum {
-    /// Returns true if the request needs no other member.
-    pub fn is_local_only(&self) -> bool {
-        self.required <= 1
-    }
-
-    /// Converts the protocol's result for a write.
-    pub(super) fn replication_result(
-        &self,
-        result: Result<(), QuorumError>,
-    ) -> Result<Shortfall, ServiceError> {
-        let stored = match result {
-            Ok(()) => return Ok(Shortfall::default()),
-            Err(QuorumError::NoMajority(copies)) => {
-                return Ok(Shortfall { lacks_read: false, copies: Some(copies) });
-            }
-            Err(QuorumError::TooFewResponses(stored)) => stored,
-            // If the protocol has not run the request, only the local copy is known to exist.
-            Err(
-                QuorumError::Unavailable
-                | QuorumError::NoSpace
-                | QuorumError::ContextNotReplicated,
-            ) => 1,
-        };
-        Err(ServiceError::TooFewCopies {
-            stored,
-            required: self.required,
-            counts_zones: self.consistency_level == HowMany::TwoZones,
-        })
-    }
-
-    pub(super) fn remaining_time(&self) -> Duration {
-        self.timeout.saturating_sub(self.started_at.elapsed())
-    }
-
-    /// Returns this quorum with a timeout that counts from the start of `earlier`.
-    pub(super) fn started_with(self, earlier: Self) -> Self {
-        Self { started_at: earlier.started_at, ..self }
-    }
-
-    /// Returns this quorum with its whole timeout, for the next step of a long request.
-    pub(super) fn restarted(self) -> Self {
-        Self { started_at: Instant::now(), ..self }
-    }
-
-    /// Returns whether the margin after the timeout has passed too.
-    pub(super) fn is_overdue(&self) -> bool {
-        self.started_at.elapsed() >= self.timeout + TIMEOUT_MARGIN
-    }
-
-    pub(super) fn batch_event(&self, reply: ReplyId, items: BatchItems) -> Event {
-        let (quorum, timeout, trace) = (self.consistency_level, self.remaining_time(), self.trace);
-        Event::QuorumBatch(Box::new(QuorumBatch { reply, items, quorum, timeout, trace }))
-    }
-
-    pub(super) fn queued_write(&self, key: Key, entry: Entry, seq: Seq, waiter: ResultSender) -> QueuedWrite {
-        let Self { consistency_level: quorum, started_at, timeout, trace, .. } = *self;
-        QueuedWrite {
-            seq,
-            started_at,
-            write: GroupedRequest { key, item: entry, quorum, timeout, trace, waiter },
-        }
-    }
-
-    pub(super) fn queued_read(&self, key: Key, waiter: ResultSender) -> QueuedRead {
-        let Self { consistency_level: quorum, started_at, timeout, trace, .. } = *self;
-        QueuedRead { key, quorum, deadline: started_at + timeout, trace, waiter }
-    }
-
-    pub(super) fn read_event(
-        &self,
-        reply: ReplyId,
-        key: Key,
-        client_context: Option<ClientContext>,
-    ) -> Event {
-        let Self { consistency_level: quorum, trace, .. } = *self;
-        let timeout = self.remaining_time();
-        Event::QuorumRead(Box::new(QuorumRead { reply, key, client_context, quorum, timeout, trace }))
-    }
-
-    pub(super) fn write_event(&self, reply: ReplyId, key: Key, entry: Entry) -> Event {
-        let (quorum, timeout, trace) = (self.consistency_level, self.remaining_time(), self.trace);
-        Event::QuorumWrite(Box::new(QuorumWrite { reply, key, entry, quorum, timeout, trace }))
-    }
 }
 
 impl ActiveMember {
@@ -158,61 +61,9 @@ impl ActiveMember {
         timeout: Option<Duration>,
         trace: Option<SpanRef>,
     ) -> Result<Quorum, ServiceError> {
-        let status = self.status.borrow();
-        let membership_version = status.membership_version;
-        let timeout = timeout.unwrap_or_else(|| match consistency_level {
-            HowMany::Default => DEFAULT_LEVEL_TIMEOUT,
-            _ => response_timeout(DEFAULT_TIMEOUT),
-        });
-        let required = required_members(&status, consistency_level).map_err(
-            |TooFewMembers { required, live, members }| {
-                if consistency_level == HowMany::TwoZones {
-                    ServiceError::TooFewZones { is_permanent: required > members }
-                } else if required > members {
-                    ServiceError::ClusterTooSmall { required, members }
-                } else {
-                    ServiceError::TooFewMembers { required, live, members }
-                }
-            },
-        )?;
-        Ok(Quorum {
-            required,
-            consistency_level,
-            membership_version,
-            started_at: Instant::now(),
-            timeout,
-            trace,
-        })
-    }
-
-    /// Returns the quorum from which a write reads first. It shares the write's timeout.
-    pub(super) fn read_quorum_of(&self, write: Quorum) -> Quorum {
-        let member_count = self.status.borrow().members.len();
-        let consistency_level = read_level(write.consistency_level, member_count, self.limits.rules);
-        Quorum { required: consistency_level.of(member_count), consistency_level, ..write }
-    }
-
-    /// Like [`Self::read_error`], for the read that precedes a write.
-    pub(super) fn write_read_error(&self, quorum: Quorum, error: QuorumError) -> ServiceError {
-        match self.replica.store.stop_reason() {
-            Some(reason) => ServiceError::WritesStopped { reason },
-            None => self.read_error(quorum, error),
-        }
-    }
-
-    /// Converts the error of a read, which has changed nothing.
-    fn read_error(&self, quorum: Quorum, error: QuorumError) -> ServiceError {
-        match error {
-            QuorumError::TooFewResponses(responded) | QuorumError::NoMajority(responded) => {
-                ServiceError::TooFewResponses { responded, required: quorum.required }
-            }
-            QuorumError::ContextNotReplicated => ServiceError::ContextNotReplicated,
-            QuorumError::Unavailable | QuorumError::NoSpace => {
-                let stopped =
-                    self.replica.store.stop_reason().map(|reason| format!("its store has stopped: {reason}"));
-                ServiceError::NotReady { reason: stopped.unwrap_or_else(|| error.to_string()) }
-            }
-        }
+        let timeout = timeout_or_default(timeout, consistency_level);
+        let terms = Terms { level: consistency_level, skips_read: false, timeout, trace };
+        Quorum::resolve(&self.status.borrow(), terms, self.monotonic_clock.elapsed())
     }
 
     /// Reads a key from a quorum, given the `digest` of this node's entry.
@@ -303,14 +154,24 @@ impl ActiveMember {
         key: Key,
         client_context: Option<ClientContext>,
     ) -> Result<ReadResult, ServiceError> {
-        let request = |reply| quorum.read_event(reply, key, client_context);
-        let time_limit = quorum.remaining_time() + TIMEOUT_MARGIN;
-        match self.pending_requests.request(&self.events, time_limit, request).await {
+        let Quorum { level, trace, .. } = quorum;
+        let timeout = quorum.remaining_time(self.monotonic_clock.elapsed());
+        let request = |reply| {
+            Event::QuorumRead(Box::new(QuorumRead {
+                reply,
+                key,
+                client_context,
+                quorum: level,
+                timeout,
+                trace,
+            }))
+        };
+        match self.pending_requests.request(&self.events, timeout + TIMEOUT_MARGIN, request).await {
             Ok(CoreResponse::Read(Ok(entry))) => Ok(ReadResult::Merged(entry)),
             Ok(CoreResponse::ReadLargeEntry) => Ok(ReadResult::Stored),
-            Ok(CoreResponse::Read(Err(error))) => Err(self.read_error(quorum, error)),
+            Ok(CoreResponse::Read(Err(error))) => Err(quorum.read_error(error, &self.replica.store)),
             Ok(_) | Err(NoResponseError::NotSubmitted | NoResponseError::TimedOut) => {
-                Err(self.read_error(quorum, QuorumError::Unavailable))
+                Err(quorum.read_error(QuorumError::Unavailable, &self.replica.store))
             }
         }
     }

@@ -53,7 +53,7 @@ impl MemberService {
         check_room(self)?;
         let value = encode_limit(limit_bytes);
         let put = WriteOp::Put { value, content_type: None, ttl: None, add_as_sibling: false };
-        self.write(&storage_key(&prefix)?, None, &WriteOptions::default(), put, |_, _, _| ()).await?;
+        self.write(&storage_key(&prefix)?, &WriteOptions::default(), put).await?;
         let encoded_prefix = prefix_to_percent(&prefix);
         tracing::info!(target: "audit", prefix = %encoded_prefix, limit_bytes, "a quota was set");
         let started_at = Instant::now();
@@ -71,7 +71,7 @@ impl MemberService {
     async fn remove_quota(&self, prefix: Vec<u8>) -> Result<(), ServiceError> {
         let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
         let options = WriteOptions { conditions, checks_locally: true, ..WriteOptions::default() };
-        match self.write(&storage_key(&prefix)?, None, &options, WriteOp::Delete, |_, _, _| ()).await {
+        match self.write(&storage_key(&prefix)?, &options, WriteOp::Delete).await {
             Err(ServiceError::ConditionFailed { .. }) => return Err(ServiceError::NoSuchQuota),
             result => result?,
         };

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use api::KeyRange;
 use api::history::{RangeDeleteOutcome, UndoMode, UndoOffer};
 use futures_util::future::OptionFuture;
-use gossip::quorum::QuorumError;
+use gossip::quorum::KeyBounds;
 use history::ChangeId;
 use history::record::{Body, Page, Record, Stage, push_entry, push_kept_key};
 use history::removals::RangeRemoval;
@@ -20,15 +20,14 @@ use service::{HistoryFailure, MemoryPermit, RangeDeleteRequest, ServiceError, Sh
 use storage::{ListingPage, ListingQuery, ListingRow, PerKey, Store, StoreError, UpdateOutcome};
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::admission::MultiKeyWrite;
+use super::MemberService;
 use super::edit::edit_group;
 use super::history::audit_fields;
-use super::quorum::{DEFAULT_TIMEOUT, Quorum};
-use super::quorum_batches::next_step_size;
+use super::quorum::DEFAULT_TIMEOUT;
+use super::steps::next_step_size;
 use super::write_group::GROUP_KEYS_MAX;
-use super::{MemberService, ServingMember};
+use super::write_host::Write;
 use crate::member::history::{ChangeHistory, Recorder, to_client};
-use crate::member::state::ActiveMember;
 use crate::replica::errors::to_service_error;
 use crate::replica::listing::{read_page, run_blocking, to_listing_query};
 
@@ -131,11 +130,7 @@ pub(super) async fn delete_range(
     request: RangeDeleteRequest,
 ) -> Result<(RangeDeleteOutcome, Shortfall), ServiceError> {
     let (member, history) = (service.member_for_read()?, &service.node_state.changes);
-    let quorum = member.resolve_quorum(
-        service.write_level(&request.options),
-        request.options.timeout,
-        request.options.trace,
-    )?;
+    let mut range_read = service.admit_write(&request.options)?;
     let id = history.begin_delete(match &request.undo {
         UndoMode::Continue(text) => parse_id(text, member.replica.cluster)?,
         _ => ChangeId { member: service.node_state.name.clone(), time_us: history.next_time_us() },
@@ -146,12 +141,17 @@ pub(super) async fn delete_range(
     let (writer, stamp) = (member.incarnation, member.removal_stamp(Hlc::ZERO));
     let delete = Arc::new(RangeDelete { service: service.clone(), request, id, undo_id, writer, stamp });
 
-    let (unread, lacks_read) = delete.read_range(&member, quorum).await?;
-    let (unconfirmed, shortfall) = match quorum.is_local_only() {
-        true => (None, Shortfall::default()),
-        false => delete.replicate_tombstones(deadline).await?,
+    let KeyRange { prefix, start, end } = delete.request.range.clone();
+    let unread = range_read.read_range(KeyBounds { prefix, start, end }, remaining, READ_TIME_BUDGET).await?;
+    let needs_replicas = range_read.needs_replicas();
+    let read_shortfall = range_read.shortfall();
+    drop(range_read);
+    let (unconfirmed, shortfall) = if needs_replicas {
+        delete.replicate_tombstones(deadline).await?
+    } else {
+        (None, Shortfall::default())
     };
-    let shortfall = Shortfall { lacks_read, ..shortfall };
+    let shortfall = shortfall.and(read_shortfall);
     let is_read = |key: &Key| unread.as_ref().is_none_or(|unread| key < unread);
     let continue_at = |next: Option<Key>| next.into_iter().chain(unconfirmed).chain(unread.clone()).min();
     let mut page = delete.prepare_page(delete.request.range.start.clone(), remaining).await?;
@@ -251,30 +251,6 @@ impl RangeDelete {
         result.map_err(|error| to_service_error(&error))
     }
 
-    /// Merges the quorum's entries for the range. Returns the first key that is left for the next request, and whether the
-    /// delete must proceed without those entries.
-    async fn read_range(
-        &self,
-        member: &Arc<ActiveMember>,
-        quorum: Quorum,
-    ) -> Result<(Option<Key>, bool), ServiceError> {
-        let RangeDeleteRequest { range, limit, options, .. } = &self.request;
-        if quorum.is_local_only() || options.skips_read {
-            return Ok((None, false));
-        }
-        let quorum = member.read_quorum_of(quorum);
-        let deadline = Instant::now() + READ_TIME_BUDGET;
-        let permits = &self.service.replication_permits;
-        match member
-            .read_range_before_delete(quorum, range, limit.unwrap_or(u64::MAX), deadline, permits)
-            .await
-        {
-            Ok(unread) => Ok((unread, false)),
-            Err(QuorumError::NoMajority(_)) => Ok((None, true)),
-            Err(error) => Err(member.write_read_error(quorum, error)),
-        }
-    }
-
     /// Waits until the quorum stores the range's existing tombstones. A listing omits them, but they may lack copies, for
     /// example after a request that timed out. Returns the first key that is left for the next request.
     async fn replicate_tombstones(
@@ -296,13 +272,13 @@ impl RangeDelete {
             let page: Vec<Key> = keys.iter().take(PAGE_KEYS as usize).cloned().collect();
             let read = move |store: &Store| Ok((store.get_many(&page, PAGE_BYTES)?, store.last_seq()));
             let (entries, seq) = self.read_store(read).await?;
-            let mut write = self.service.admit_write(&self.request.options)?.for_many_keys();
+            let mut write = self.service.admit_write(&self.request.options)?;
             for (key, stored) in keys.drain(..entries.len()).zip(entries) {
                 if let Some(entry) = stored.map(|stored| stored.entry).filter(Entry::is_tombstone) {
-                    write.record(key, UpdateOutcome { entry, seq, changed: false });
+                    write.record(key, UpdateOutcome { entry, seq, changed: false }, 0);
                 }
             }
-            write.wait_durable().await?;
+            write.flush().await?;
             step.add(write, self).await?;
             if Instant::now() >= deadline {
                 break;
@@ -360,12 +336,14 @@ impl RangeDelete {
         &self,
         mut page: OpenPage,
         totals: &mut Totals<'_>,
-    ) -> Result<(Option<Key>, MultiKeyWrite), ServiceError> {
-        let (mut write, mut next) =
-            (self.service.admit_write(&self.request.options)?.for_many_keys(), page.next.clone());
-        if self.request.undo == UndoMode::Off {
-            write.serving.recorder = Recorder::default();
-        }
+    ) -> Result<(Option<Key>, Write), ServiceError> {
+        let options = &self.request.options;
+        let mut write = if self.request.undo == UndoMode::Off {
+            self.service.admit_change(options, Recorder::default())?
+        } else {
+            self.service.admit_write(options)?
+        };
+        let mut next = page.next.clone();
         while page.deleted_count < page.keys.len() {
             let result = match page.changed_entries.len() < PAGE_BYTES {
                 true => page.delete_next_group(&mut write, totals).await,
@@ -384,7 +362,7 @@ impl RangeDelete {
         totals.next.clone_from(&next);
         page.is_last = next.is_none();
         drop(page);
-        write.wait_durable().await?;
+        write.flush().await?;
         Ok((next, write))
     }
 }
@@ -409,12 +387,11 @@ impl ReplicationStep {
     }
 
     /// Starts to replicate a page, and waits for the quorum if that completes the step.
-    async fn add(&mut self, write: MultiKeyWrite, delete: &RangeDelete) -> Result<(), ServiceError> {
+    async fn add(&mut self, write: Write, delete: &RangeDelete) -> Result<(), ServiceError> {
         if !write.needs_replicas() {
             return Ok(());
         }
-        let permits = Arc::clone(&delete.service.replication_permits);
-        self.pages.spawn(async move { write.replicate(&permits).await.into_result() });
+        self.pages.spawn(write.replicate().finish());
         if self.pages.len() >= self.pages_max {
             self.finish().await?;
             let timeout = delete.request.options.timeout.unwrap_or(DEFAULT_TIMEOUT).min(TIME_BUDGET);
@@ -490,14 +467,12 @@ impl OpenPage {
     /// Deletes some more keys in one transaction. An error belongs to the first key that remains.
     async fn delete_next_group(
         &mut self,
-        write: &mut MultiKeyWrite,
+        write: &mut Write,
         totals: &mut Totals<'_>,
     ) -> Result<(), ServiceError> {
         let rows = self.keys.get(self.deleted_count..).unwrap_or_default();
         let rows = rows.get(..GROUP_KEYS_MAX).unwrap_or(rows);
-        for ((key, _), result) in
-            rows.iter().zip(delete_keys(&write.serving, rows, self.saved_us.is_some()).await)
-        {
+        for ((key, _), result) in rows.iter().zip(delete_keys(write, rows, self.saved_us.is_some()).await) {
             let (DeletedKey { had_value, changed_entry }, updated) = result?;
             changed_entry
                 .iter()
@@ -506,7 +481,7 @@ impl OpenPage {
                 .entry
                 .context()
                 .latest_dots()
-                .filter(|dot| dot.writer == write.serving.member.incarnation);
+                .filter(|dot| dot.writer == write.host().member.incarnation);
             self.last_dot = own_dots.fold(self.last_dot, Dot::max);
             let is_unsaved = had_value && !self.is_saved;
             self.deleted_count += 1;
@@ -516,7 +491,7 @@ impl OpenPage {
             totals.has_advanced = true;
             totals.next =
                 self.keys.get(self.deleted_count).map(|(key, _)| key).or(self.next.as_ref()).cloned();
-            write.record(key.clone(), updated);
+            write.record(key.clone(), updated, 0);
         }
         Ok(())
     }
@@ -524,17 +499,18 @@ impl OpenPage {
 
 /// Deletes the first few of `rows`, up to the first one that fails. If `is_saved` is set, each has its saved context.
 async fn delete_keys(
-    serving: &ServingMember,
+    write: &Write,
     rows: &[(Key, Option<Context>)],
     is_saved: bool,
 ) -> PerKey<Result<(DeletedKey, UpdateOutcome), ServiceError>> {
-    let store = &serving.member.replica.store;
+    let store = &write.host().member.replica.store;
+    let recorder = &write.host().recorder;
     // A value counts if readers see it, which in a stale catalogue they do after its expiry.
-    let items = rows
-        .iter()
-        .map(|(key, saved)| (key, (key, saved.as_ref().filter(|_| is_saved), is_retained(store, key))));
+    let items = rows.iter().map(|(key, saved)| {
+        (key, (recorder, (key, saved.as_ref().filter(|_| is_saved), is_retained(store, key))))
+    });
     let failure = OnceLock::new();
-    edit_group(serving, &Vec::from_iter(items), |&(key, saved, is_retained), stored, editor| {
+    edit_group(write, &Vec::from_iter(items), |&(key, saved, is_retained), stored, editor| {
         // The page continues at a key that fails, so no later key may be deleted.
         if let Some(error) = failure.get().cloned() {
             return Err(WriteRejection::LimitExceeded(error));

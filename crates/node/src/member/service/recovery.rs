@@ -11,18 +11,17 @@ use requests::recovery::{RecoveryOptions, recover_entry};
 use service::{RecoveryRequest, ServiceError};
 use storage::{UpdateError, UpdateOutcome};
 
-use super::admission::MultiKeyWrite;
-use super::edit::{reserve_clock, with_coordinator};
+use super::MemberService;
 use super::recreate::Recreation;
-use super::{MemberService, ServingMember};
+use super::write_host::{Write, WriteHost};
 
 /// Recovers each key atomically. Returns once the writes meet the node's durability setting.
 pub(super) async fn recover(
     service: &MemberService,
-    mut write: MultiKeyWrite,
+    mut write: Write,
     request: RecoveryRequest,
 ) -> Result<Recovered, ServiceError> {
-    let member = Arc::clone(&write.serving.member);
+    let member = Arc::clone(&write.host().member);
     if request.header.cluster != member.replica.cluster {
         let reason = "this node does not serve the cluster from which the entries come".to_owned();
         return Err(ServiceError::NotReady { reason });
@@ -40,9 +39,8 @@ pub(super) async fn recover(
     let (mut keys, mut conditional) = (Vec::new(), Vec::new());
     for ExportEntry { key, entry, .. } in &request.entries {
         let mut report = RecoveredKey { key: key.to_percent(), ..RecoveredKey::default() };
-        match recover_key(&write.serving, (key, entry), options, policy, request.dry_run, &mut report).await?
-        {
-            Ok((updated, _)) if updated.changed => write.record(key.clone(), updated),
+        match recover_key(&write, (key, entry), options, policy, request.dry_run, &mut report).await? {
+            Ok((updated, _)) if updated.changed => write.record(key.clone(), updated, 0),
             Ok((_, LockVerdict::Skip { .. })) => report_lock(&mut report),
             Ok((_, LockVerdict::Unchanged)) => report_no_change(&mut report, RecoveryOutcome::There),
             Ok((_, LockVerdict::CreateIfAbsent)) if !request.dry_run => {
@@ -61,7 +59,7 @@ pub(super) async fn recover(
         // A request can have thousands of entries, and must not starve other tasks.
         tokio::task::yield_now().await;
     }
-    write.wait_durable().await?;
+    write.flush().await?;
     for (recreation, result) in
         service.create_if_absent(conditional, ImportOptions::RESTORE, &request.author).await
     {
@@ -91,7 +89,7 @@ fn report_no_change(report: &mut RecoveredKey, outcome: RecoveryOutcome) {
 
 /// The inner error is the reason why this key is refused.
 async fn recover_key(
-    serving_member: &ServingMember,
+    write: &Write,
     (key, saved): (&Key, &Entry),
     options: RecoveryOptions<'_>,
     policy: LockPolicy,
@@ -103,12 +101,11 @@ async fn recover_key(
     if !content_types.flat_map(str::bytes).all(|byte| matches!(byte, b' '..=b'~')) {
         return Ok(Err("a content type is not printable ASCII".to_owned()));
     }
-    let member = &serving_member.member;
-    loop {
-        member.wait_for_write_capacity().await;
+    let WriteHost { member, recorder, .. } = &**write.host();
+    let attempt = write.change(|coordinator| {
         let (mut replaced, mut verdict) = (None, LockVerdict::Write);
         let update = |stored: Entry| {
-            replaced = serving_member.recorder.observe(key, &stored);
+            replaced = recorder.observe(key, &stored);
             let recover = |editor: &EntryEditor<'_>| {
                 report.siblings = editor.visibility().count(&stored) as u64;
                 let recovered = recover_entry(&stored, saved, options, editor)?;
@@ -123,21 +120,20 @@ async fn recover_key(
                 }
                 Ok::<_, OperationError>(recovered)
             };
-            let recovered = with_coordinator(serving_member, |coordinator| coordinator.with_editor(recover))?;
+            let recovered = coordinator.with_editor(recover)?;
             (report.values, report.ttl) = (recovered.outcomes, recovered.ttl_outcome);
             report.removed = recovered.removed_count as u64;
             Ok(if !is_dry_run && verdict == LockVerdict::Write { recovered.entry } else { None })
         };
-        match member.replica.blocking_limiter.run_write(|| member.replica.store.update(key, update)).await {
+        match member.replica.store.update(key, update) {
             Ok(updated) => {
-                serving_member.recorder.record(key, replaced, &updated.entry);
-                return Ok(Ok((updated, verdict)));
+                recorder.record(key, replaced, &updated.entry);
+                Ok(Ok(Ok((updated, verdict))))
             }
-            Err(UpdateError::Rejected(OperationError::NeedsReservation(required))) => {
-                reserve_clock(member, required).await?
-            }
-            Err(UpdateError::Rejected(error)) => return Ok(Err(error.to_string())),
-            Err(UpdateError::Store(error)) => return Err(member.handle_write_error(&error)),
+            Err(UpdateError::Rejected(OperationError::NeedsReservation(required))) => Err(required),
+            Err(UpdateError::Rejected(error)) => Ok(Ok(Err(error.to_string()))),
+            Err(UpdateError::Store(error)) => Ok(Err(member.handle_write_error(&error))),
         }
-    }
+    });
+    attempt.await?
 }

@@ -13,7 +13,8 @@ use service::{Author, ServiceError, WriteOptions};
 
 use super::MemberService;
 use super::decision::Decided;
-use super::edit::{edit_key, rejection_error};
+use super::edit::rejection_error;
+use super::write::edit_and_replicate;
 
 /// Concurrent writes share their rounds and their syncs.
 const CONCURRENT_WRITES_MAX: usize = 256;
@@ -76,29 +77,26 @@ impl MemberService {
         if self.needs_votes(options) {
             let edit = DecidedEdit::ImportIfAbsent(Arc::clone(earlier), import);
             let pending = self.start_decision(key, options, |_| Ok(edit)).await?;
-            if let Some(Decided { serving, result, .. }) = self.finish_decision(pending).await? {
+            if let Some(Decided { host, result, .. }) = self.finish_decision(pending).await? {
                 return match result.effect {
                     // An earlier attempt may have written the value.
                     Ok(_) | Err(WriteRejection::ConditionFailed(_)) => {
-                        let values = serving.member.replica.visibility().values(&result.after);
+                        let values = host.member.replica.visibility().values(&result.after);
                         let mut siblings = values.iter().filter_map(|value| result.after.sibling(value.dot));
                         Ok(siblings
                             .any(|new| earlier.siblings().iter().any(|old| old.has_same_contents(new))))
                     }
-                    Err(rejection) => Err(rejection_error(&serving.member, key, rejection)),
+                    Err(rejection) => Err(rejection_error(&host.member, key, rejection)),
                 };
             }
         }
-        let write = self.read_and_admit(options, [key]).await?;
+        let write = self.admit_write(options)?.read(vec![key]).await?;
         let edit =
             |stored, editor: &EntryEditor<'_>| Ok((editor.import_if_absent(stored, earlier, import)?, ()));
-        let updated = match edit_key(&write.serving, key, edit).await {
-            Ok(((), updated)) => updated,
-            Err(ServiceError::ConditionFailed { .. }) => return Ok(false),
-            Err(error) => return Err(error),
-        };
-        write.announce(key, &updated);
-        write.acknowledge(key, &updated).await?;
-        Ok(updated.changed)
+        match edit_and_replicate(write, key, edit).await {
+            Ok((updated, copies)) => copies.finish().await.map(|_| updated.changed),
+            Err(ServiceError::ConditionFailed { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 }

@@ -1,37 +1,39 @@
 //! Builds the responses to writes.
 
 use model::{Dot, Entry, Key, Kind, Sibling};
-use requests::PlainWriteEffect;
 use requests::context_tokens::context_after_write;
-use service::{DeleteResponse, PutResponse, ServiceError};
+use requests::plain_write::PlainWrite;
+use requests::{PlainWriteEffect, WriteOp};
+use service::{BatchOutcome, DeleteResponse, PutResponse, ServiceError};
 
-use super::ServingMember;
+use super::write_host::Write;
 use crate::member::state::ActiveMember;
 
-impl ServingMember {
-    /// Builds the response to a PUT that this node has applied by itself.
-    pub(super) fn put_response(
-        &self,
-        key: &Key,
-        is_conditional: bool,
-        effect: PlainWriteEffect,
-        entry: &Entry,
-    ) -> PutResponse {
-        let fence = self.fence(is_conditional, Some(effect.dot));
-        PutResponse { fence, ..self.member.build_put_response(key, effect.created, entry) }
+/// Builds the response to a put or a delete that this node has applied by itself.
+pub(super) fn plain_response(
+    write: &Write,
+    key: &Key,
+    plain: &PlainWrite,
+    effect: PlainWriteEffect,
+    entry: &Entry,
+) -> BatchOutcome {
+    let member = &write.host().member;
+    // A delete that has found nothing to remove has not used its dot.
+    let fence =
+        local_fence(write, plain.is_conditional() && entry.context().covers(effect.dot), Some(effect.dot));
+    match plain.op {
+        WriteOp::Put { .. } => {
+            BatchOutcome::Put(PutResponse { fence, ..member.build_put_response(key, effect.created, entry) })
+        }
+        WriteOp::Delete => {
+            BatchOutcome::Delete(DeleteResponse { fence, ..member.build_delete_response(key, entry) })
+        }
     }
+}
 
-    /// Like [`Self::put_response`], for a DELETE. One that has found nothing to remove has not used its dot.
-    pub(super) fn delete_response(
-        &self,
-        key: &Key,
-        is_conditional: bool,
-        effect: PlainWriteEffect,
-        entry: &Entry,
-    ) -> DeleteResponse {
-        let fence = self.fence(is_conditional && entry.context().covers(effect.dot), Some(effect.dot));
-        DeleteResponse { fence, ..self.member.build_delete_response(key, entry) }
-    }
+/// Returns the fencing token of a conditional write that this node has checked by itself.
+pub(super) fn local_fence(write: &Write, is_conditional: bool, dot: Option<Dot>) -> Option<u64> {
+    if is_conditional && write.is_majority() { dot.map(|dot| dot.hlc.as_u64()) } else { None }
 }
 
 impl ActiveMember {

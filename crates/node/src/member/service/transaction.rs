@@ -1,11 +1,12 @@
 //! Executes a client's transaction: all of its steps under one hold of the store's write lock, or none of them.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use model::{Action, Key, NewTtl, Operation, Outcome};
+use requests::WriteCoordinator;
 use requests::operations::OperationError;
 use requests::transaction::Transaction;
 use service::{
@@ -13,10 +14,10 @@ use service::{
 };
 use storage::{Seq, StoreError, UpdateError, UpdateOutcome};
 
+use super::MemberService;
 use super::decided_transaction::decided_keys;
-use super::edit::{reserve_clock, with_coordinator};
 use super::update::record_removals;
-use super::{MemberService, ServingMember};
+use super::write_host::{Write, WriteHost, time_requests};
 use crate::replica::errors::operation_error;
 use crate::replica::transaction::{self, TransactionMemory};
 
@@ -46,8 +47,8 @@ type AppliedOperations<'k> = Vec<(&'k Key, Cow<'k, Operation>, i64)>;
 type StepResult = Result<Result<Outcome, OperationError>, UpdateError<Rejection>>;
 
 /// A transaction that the store has accepted.
-struct Committed<'k> {
-    updates: BTreeMap<&'k Key, UpdateOutcome>,
+struct Committed {
+    updates: Vec<(Key, UpdateOutcome)>,
     seq: Seq,
 }
 
@@ -88,59 +89,55 @@ impl MemberService {
             return transaction::read(&self.member_for_read()?.replica, request.steps, keys, collector).await;
         }
         let options = WriteOptions { author: request.author, w: request.w, ..WriteOptions::default() };
-        let write = self
-            .abort_on_disk_hang(self.read_and_admit(&options, Vec::from_iter(keys.iter().copied())))
-            .await?;
+        let read = self.admit_write(&options)?.read(Vec::from_iter(keys.iter().copied()));
+        let mut write = self.abort_on_disk_hang(read).await?;
+        if !write.needs_replicas() {
+            time_requests(&mut write, 1);
+        }
         for step in request.steps {
             if let Step::Apply(key, operation) = step {
                 self.check_space_for_operation(key, operation)?;
             }
         }
-        let commit = self.commit(&write.serving, request.steps, keys, collector);
+        let commit = self.commit(&write, request.steps, keys, collector);
         let Committed { updates, seq } = self.abort_on_disk_hang(commit.map(Ok)).await??;
-        let member = &write.serving.member;
+        let member = &write.host().member;
         let writes = updates
             .iter()
-            .filter_map(|(&key, updated)| Some((key.clone(), member.last_write(&updated.entry)?)))
+            .filter_map(|(key, updated)| Some((key.clone(), member.last_write(&updated.entry)?)))
             .collect();
-        if !write.is_local_only() {
-            let mut write = write.for_many_keys();
-            updates.into_iter().for_each(|(key, updated)| write.record_within_budget(key.clone(), updated));
-            write.depend_on(seq);
-            return Ok(PendingTransaction { writes, acknowledgement: Some(self.acknowledge_all(write)) });
-        }
-        let changed_keys = updates.iter().filter(|(_, updated)| updated.changed).map(|(&key, _)| key.clone());
-        member.written_keys.push(Vec::from_iter(changed_keys));
-        let acknowledgement = (!write.is_acknowledgeable()).then(|| {
-            let service = self.clone();
-            async move { service.abort_on_disk_hang(write.acknowledge_locally(seq)).await }.boxed()
-        });
-        Ok(PendingTransaction { writes, acknowledgement })
+        updates.into_iter().for_each(|(key, updated)| write.record(key, updated, 0));
+        write.depend_on(seq);
+        Ok(PendingTransaction { writes, acknowledgement: self.acknowledge(write.replicate()) })
     }
 
     /// Repeats the transaction until it has the memory and the timestamps that it needs.
     async fn commit<'k>(
         &self,
-        serving: &ServingMember,
+        write: &Write,
         steps: &'k [Step],
         keys: &BTreeSet<&'k Key>,
         collector: &mut dyn OutcomeCollector,
-    ) -> Result<Committed<'k>, TransactionError> {
-        let member = &serving.member;
-        let mut memory = TransactionMemory::new(&member.replica, keys.len());
+    ) -> Result<Committed, TransactionError> {
+        let host = write.host();
+        let mut memory = TransactionMemory::new(&host.member.replica, keys.len());
         loop {
-            member.wait_for_write_capacity().await;
-            let attempt = || self.try_commit(serving, steps, keys, &mut memory, collector);
-            match member.replica.blocking_limiter.run_write(attempt).await {
+            let attempt = write.change(|coordinator| {
+                match self.try_commit(host, coordinator, steps, keys, &mut memory, collector) {
+                    Err(UpdateError::Rejected(Rejection::Operation(OperationError::NeedsReservation(
+                        required,
+                    )))) => {
+                        memory.restart();
+                        collector.restart();
+                        Err(required)
+                    }
+                    result => Ok(result),
+                }
+            });
+            match attempt.await? {
                 Ok(committed) => return Ok(committed),
                 Err(UpdateError::Store(StoreError::MemoryRefused { .. })) => memory.wait_to_restart().await?,
-                Err(UpdateError::Store(error)) => return Err(member.handle_write_error(&error).into()),
-                Err(UpdateError::Rejected(Rejection::Operation(OperationError::NeedsReservation(
-                    required,
-                )))) => {
-                    memory.restart();
-                    reserve_clock(member, required).await?;
-                }
+                Err(UpdateError::Store(error)) => return Err(host.member.handle_write_error(&error).into()),
                 Err(UpdateError::Rejected(Rejection::Operation(error))) => {
                     return Err(operation_error(error).into());
                 }
@@ -153,15 +150,15 @@ impl MemberService {
     /// Stores the transaction, and records its changes.
     fn try_commit<'k>(
         &self,
-        serving: &ServingMember,
+        WriteHost { member, recorder, .. }: &WriteHost,
+        coordinator: &WriteCoordinator<'_>,
         steps: &'k [Step],
         keys: &BTreeSet<&'k Key>,
         memory: &mut TransactionMemory<'_>,
         collector: &mut dyn OutcomeCollector,
-    ) -> Result<Committed<'k>, UpdateError<Rejection>> {
-        let ServingMember { member, recorder, .. } = serving;
+    ) -> Result<Committed, UpdateError<Rejection>> {
         let mut applied = AppliedOperations::new();
-        let (replaced, updates) = with_coordinator(serving, |coordinator| {
+        let (replaced, updates) =
             coordinator.transact(keys, &mut |bytes| memory.try_add(bytes), |transaction| {
                 let started_at = Instant::now();
                 for (index, step) in steps.iter().enumerate() {
@@ -181,17 +178,17 @@ impl MemberService {
                 let replaced =
                     transaction.replaced_entries().map(|(key, stored)| recorder.observe(key, stored));
                 Ok(Vec::from_iter(replaced))
-            })
-        })?;
+            })?;
         // Both are in the order of the keys.
         for ((key, updated), replaced) in updates.iter().zip(replaced) {
             recorder.record(key, replaced, &updated.entry);
         }
         for (key, operation, number) in applied {
             if let Some(updated) = updates.get(key) {
-                record_removals(serving, key, &operation, number, &updated.entry, updated.changed);
+                record_removals(member, recorder, key, &operation, number, &updated.entry, updated.changed);
             }
         }
+        let updates = updates.into_iter().map(|(key, updated)| (key.clone(), updated)).collect();
         // A transaction that wrote nothing may still have read writes that are not durable yet.
         Ok(Committed { updates, seq: member.replica.store.last_assigned_seq() })
     }

@@ -6,19 +6,21 @@ use futures_util::future::try_join_all;
 use futures_util::{FutureExt, TryFutureExt};
 use history::removals::{Target, fingerprint};
 use model::{Action, Condition, Entry, Key, Operation, ValueType};
+use requests::AccessKind;
 use requests::operations::EntryEditor;
+use requests::pipeline::Edit;
 use service::{
     BatchOperation, BatchOutcome, KeyState, PendingUpdate, PendingUpdates, ServiceError, Shortfall,
     UpdateRequest, UpdateResponse, UpdatesRequest, WriteOptions,
 };
-use storage::{PerKey, Seq, UpdateOutcome};
-use tokio::task::coop::consume_budget;
+use storage::{PerKey, UpdateOutcome};
 
-use super::admission::MultiKeyWrite;
-use super::decided_writes::DecidedWrites;
-use super::edit::{Edit, edit_key};
-use super::write_group::{AppliedWrites, KeyWrite, apply_group};
-use super::{MemberService, ServingMember};
+use super::MemberService;
+use super::decided_writes::{DecidedWrites, unexpected_outcome};
+use super::responses::local_fence;
+use super::write_group::KeyWrite;
+use super::write_host::Write;
+use crate::member::history::Recorder;
 use crate::member::state::ActiveMember;
 use crate::replica::errors::operation_error;
 
@@ -27,55 +29,22 @@ const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 
 impl MemberService {
     pub(super) async fn start_write(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
-        if !request.is_conditional() || !self.needs_votes(&request.options) {
-            return self.start_local_update(request).await;
-        }
-        let (outcome, shortfall) = self.decide_write(BatchOperation::Update(request)).await?;
-        let acknowledgement = Some(std::future::ready(Ok(shortfall)).boxed());
-        Ok(PendingUpdate { response: to_update_response(outcome)?, acknowledgement, memory: None })
-    }
-
-    /// Like [`Self::start_write`], but this node's entry determines the outcome.
-    pub(super) async fn start_local_update(
-        &self,
-        request: UpdateRequest,
-    ) -> Result<PendingUpdate, ServiceError> {
-        let memory = self.reserve_for_replication(&request.key, &request.options).await?;
-        let write = self.abort_on_disk_hang(self.read_and_admit(&request.options, [&request.key])).await?;
-        let (response, updated) =
-            self.abort_on_disk_hang(self.apply_update(&write.serving, &request)).await?;
-        write.announce(&request.key, &updated);
-        if !write.is_local_only() {
-            let acknowledgement = self.spawn_acknowledgement(async move {
-                let _memory = memory;
-                write.acknowledge(&request.key, &updated).await
+        if request.is_conditional() && self.needs_votes(&request.options) {
+            let (outcome, shortfall) = self.decide_write(BatchOperation::Update(request)).await?;
+            let acknowledgement = Some(std::future::ready(Ok(shortfall)).boxed());
+            return Ok(PendingUpdate {
+                response: to_update_response(outcome)?,
+                acknowledgement,
+                memory: None,
             });
-            return Ok(PendingUpdate { response, acknowledgement: Some(acknowledgement), memory: None });
         }
-        let seq = updated.seq;
-        let acknowledgement = (!write.is_acknowledgeable()).then(|| {
-            let service = self.clone();
-            async move { service.abort_on_disk_hang(write.acknowledge_locally(seq)).await }.boxed()
-        });
+        // A node that is not ready says so before it judges its disk.
+        self.member_for_access(AccessKind::Write)?;
+        let options = request.options.clone();
+        let write = self.to_key_write(BatchOperation::Update(request))?;
+        let (mut outcomes, acknowledgement) = self.start_writes(&options, PerKey::from([write])).await?;
+        let response = to_update_response(outcomes.pop().ok_or_else(unexpected_outcome)??)?;
         Ok(PendingUpdate { response, acknowledgement, memory: None })
-    }
-
-    /// Applies an update to the store, without waiting for the disk or notifying peers.
-    async fn apply_update(
-        &self,
-        serving: &ServingMember,
-        request: &UpdateRequest,
-    ) -> Result<(UpdateResponse, UpdateOutcome), ServiceError> {
-        self.check_space_for_operation(&request.key, &request.operation)?;
-        let (mut responses, updated) = edit_key(serving, &request.key, |stored, editor| {
-            apply_updates(&serving.member, &[request], stored, editor)
-        })
-        .await?;
-        finish_updates(serving, &[request], &mut responses, &updated);
-        let response = responses
-            .pop()
-            .ok_or_else(|| ServiceError::Internal { reason: "an update has no response".into() })?;
-        Ok((response, updated))
     }
 
     /// Admits the updates of a pipeline once, and applies them in groups.
@@ -126,29 +95,13 @@ impl MemberService {
         options: &WriteOptions,
         updates: Vec<UpdateRequest>,
     ) -> Result<PendingUpdates, ServiceError> {
-        let keys = Vec::from_iter(updates.iter().map(|update| &update.key));
-        let write = self.abort_on_disk_hang(self.read_and_admit(options, keys)).await?;
-        let writes: Vec<KeyWrite> = updates.into_iter().map(|update| self.admit_update(update)).collect();
-        if !write.is_local_only() {
-            let mut write = write.for_many_keys();
-            let responses =
-                self.abort_on_disk_hang(Box::pin(apply_for_quorum(&mut write, &writes)).map(Ok)).await?;
-            return Ok(PendingUpdates { responses, acknowledgement: Some(self.acknowledge_all(write)) });
-        }
-        let (responses, last_seq) =
-            self.abort_on_disk_hang(apply_pipeline(&write.serving, &writes).map(Ok)).await?;
-        let acknowledgement = last_seq.filter(|_| !write.is_acknowledgeable()).map(|seq| {
-            let service = self.clone();
-            async move { service.abort_on_disk_hang(write.acknowledge_locally(seq)).await }.boxed()
+        self.member_for_access(AccessKind::Write)?;
+        let writes = updates.into_iter().map(|update| {
+            self.to_key_write(BatchOperation::Update(update)).unwrap_or_else(KeyWrite::Refused)
         });
+        let (outcomes, acknowledgement) = self.start_writes(options, writes.collect()).await?;
+        let responses = outcomes.into_iter().map(|outcome| outcome.and_then(to_update_response)).collect();
         Ok(PendingUpdates { responses, acknowledgement })
-    }
-
-    pub(super) fn admit_update(&self, request: UpdateRequest) -> KeyWrite {
-        match self.check_space_for_operation(&request.key, &request.operation) {
-            Ok(()) => KeyWrite::Update(request),
-            Err(error) => KeyWrite::Refused(error),
-        }
     }
 
     pub(super) fn check_space_for_operation(
@@ -178,58 +131,10 @@ fn split_into_runs(updates: Vec<UpdateRequest>) -> Vec<(bool, Vec<UpdateRequest>
     runs
 }
 
-/// Applies updates, and queues their rumors. Returns their results, and the sequence number that covers them.
-async fn apply_pipeline(
-    serving: &ServingMember,
-    writes: &[KeyWrite],
-) -> (Vec<Result<UpdateResponse, ServiceError>>, Option<Seq>) {
-    let mut responses = Vec::with_capacity(writes.len());
-    let mut last_seq = None;
-    while let Some(remaining @ [_, ..]) = writes.get(responses.len()..) {
-        consume_budget().await;
-        let mut changed_keys = Vec::with_capacity(remaining.len());
-        for result in apply_group(serving, remaining).await {
-            let applied = match result {
-                Ok(applied) => applied,
-                Err(error) => {
-                    responses.push(Err(error));
-                    continue;
-                }
-            };
-            last_seq = Some(applied.updated.seq);
-            changed_keys.extend(applied.updated.changed.then_some(applied.key));
-            responses.extend(applied.outcomes.into_iter().map(to_update_response));
-        }
-        serving.member.written_keys.push(changed_keys);
-    }
-    (responses, last_seq)
-}
-
-/// Like [`apply_pipeline`], but records the updates in `write`, which replicates them.
-async fn apply_for_quorum(
-    write: &mut MultiKeyWrite,
-    writes: &[KeyWrite],
-) -> Vec<Result<UpdateResponse, ServiceError>> {
-    let mut responses = Vec::with_capacity(writes.len());
-    while let Some(remaining @ [_, ..]) = writes.get(responses.len()..) {
-        consume_budget().await;
-        for result in apply_group(&write.serving, remaining).await {
-            match result {
-                Ok(AppliedWrites { key, updated, outcomes }) => {
-                    write.record_within_budget(key, updated);
-                    responses.extend(outcomes.into_iter().map(to_update_response));
-                }
-                Err(error) => responses.push(Err(error)),
-            }
-        }
-    }
-    responses
-}
-
 fn to_update_response(outcome: BatchOutcome) -> Result<UpdateResponse, ServiceError> {
     match outcome {
         BatchOutcome::Update(response) => Ok(response),
-        _ => Err(ServiceError::Internal { reason: "an update has the outcome of another write".into() }),
+        _ => Err(unexpected_outcome()),
     }
 }
 
@@ -265,15 +170,18 @@ pub(super) fn apply_updates(
 
 /// Completes the responses of [`apply_updates`] once the store has accepted the entry, and records the removals.
 pub(super) fn finish_updates(
-    serving: &ServingMember,
+    write: &Write,
+    recorder: &Recorder,
     requests: &[&UpdateRequest],
     responses: &mut [UpdateResponse],
     updated: &UpdateOutcome,
 ) {
+    let member = &write.host().member;
     for (request, response) in requests.iter().zip(&*responses) {
         if let Ok(outcome) = &response.outcome {
             record_removals(
-                serving,
+                member,
+                recorder,
                 &request.key,
                 &request.operation,
                 outcome.number,
@@ -283,15 +191,16 @@ pub(super) fn finish_updates(
         }
     }
     if let Some((request, response)) = requests.iter().zip(responses).next_back() {
-        response.key_state = serving.member.describe_key(request, &updated.entry);
+        response.key_state = member.describe_key(request, &updated.entry);
         response.key_state.fence =
-            serving.fence(request.is_conditional() && updated.changed, response.key_state.dot);
+            local_fence(write, request.is_conditional() && updated.changed, response.key_state.dot);
     }
 }
 
 /// Records what a successful operation has asked to remove, even if it was absent. `number` is that of its outcome.
 pub(super) fn record_removals(
-    serving: &ServingMember,
+    member: &ActiveMember,
+    recorder: &Recorder,
     key: &Key,
     operation: &Operation,
     number: i64,
@@ -301,8 +210,8 @@ pub(super) fn record_removals(
     let record = |target| {
         if number > 0 || operation.condition == Condition::Always {
             let latest = entry.context().max_timestamp();
-            let stamp = if is_changed { latest } else { serving.member.removal_stamp(latest) };
-            serving.recorder.record_removal(key, target, number > 0, stamp);
+            let stamp = if is_changed { latest } else { member.removal_stamp(latest) };
+            recorder.record_removal(key, target, number > 0, stamp);
         }
     };
     match &operation.action {

@@ -1,161 +1,177 @@
-//! Executes a client's put or delete.
-//!
-//! A write is applied under the store's write lock. It is acknowledged once it is durable on enough members, and the gossip
-//! protocol pushes it to the others as a *rumor*.
+//! Hands a client's direct writes to the [pipeline](requests::pipeline): through the queue if they are small and need other
+//! members, and otherwise as a write of their own.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use gossip::core::{Event, TimeSource};
-use history::removals::Target;
-use model::{ClientContext, Entry, Hlc, Key, Preconditions};
-use requests::locks::LockPolicy;
+use futures_util::FutureExt;
+use model::{Entry, HowMany, Key};
+use requests::WriteOp;
 use requests::operations::EntryEditor;
-use requests::{PlainWriteEffect, WriteOp, WriteRejection};
-use service::{PutRequest, ReadOptions, ServiceError, Shortfall, WriteOptions};
-use storage::StoreError;
+use requests::pipeline::{Edit, QUEUED_BYTES_MAX};
+use requests::plain_write::PlainWrite;
+use service::{Acknowledgement, BatchOutcome, ReadOptions, ServiceError, Shortfall, WriteOptions};
+use storage::{PerKey, UpdateOutcome};
 
-use super::edit::{Edit, edit_key};
-use super::{MemberService, ServingMember};
-use crate::member::state::ActiveMember;
-use crate::replica::errors::to_service_error;
+use super::MemberService;
+use super::decided_writes::unexpected_outcome;
+use super::edit::edit_key;
+use super::write_group::{GROUP_KEYS_MAX, KeyWrite, Outcomes, apply_writes, record_delete};
+use super::write_host::{Copies, Write, time_requests};
 
 /// How long a write waits for the siblings that it must replace. Its client tries another node afterwards.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MemberService {
-    /// Applies a client's write if its preconditions hold on this node, and waits until it is durable on as many members
-    /// as `options` requires.
-    ///
-    /// `respond` builds the result from this node's member state, the effect of the write, and the
-    /// resulting entry. It runs before the wait, so that waiting writes do not hold their entries.
-    pub(crate) async fn write<T>(
+    /// Applies one write, and waits until it is durable on as many members as `options` requires.
+    pub(super) async fn write_and_wait(
         &self,
-        key: &Key,
-        context_token: Option<&str>,
         options: &WriteOptions,
-        op: WriteOp,
-        respond: impl FnOnce(&ServingMember, PlainWriteEffect, &Entry) -> T,
-    ) -> Result<(T, Shortfall), ServiceError> {
-        // Any other write leaves only its own value, which the front end has charged to its budget. It replaces
-        // the values of the replicas too, so it must read them.
-        let keeps_values = context_token.is_some() || matches!(op, WriteOp::Put { add_as_sibling: true, .. });
-        let keys_to_read = if keeps_values { None } else { Some(key) };
-        let _memory = if keeps_values { self.reserve_for_replication(key, options).await? } else { None };
-        self.abort_on_disk_hang(async {
-            let write = self.read_and_admit(options, keys_to_read).await?;
-            let plain = PlainWrite::new(&write.serving.member, key, op, context_token, options)?;
-            if plain.client_context.as_ref().is_some_and(|context| !context.received_dots().is_empty()) {
-                Box::pin(self.catch_up(key, context_token)).await;
+        write: KeyWrite,
+    ) -> Result<(BatchOutcome, Shortfall), ServiceError> {
+        let writes = PerKey::from([write]);
+        let (mut outcomes, shortfall) = if self.should_queue(options, &writes) {
+            self.abort_on_disk_hang(self.enqueue(options, writes).finish()).await?
+        } else {
+            let write_alone = async {
+                let (outcomes, copies) = self.apply_alone(options, &writes).await?;
+                drop(writes);
+                Ok((outcomes, copies.finish().await?))
+            };
+            // This future is large, so boxing it keeps the future of every request small.
+            self.abort_on_disk_hang(Box::pin(write_alone)).await?
+        };
+        Ok((outcomes.pop().ok_or_else(unexpected_outcome)??, self.record_shortfall(shortfall)))
+    }
+
+    /// Applies writes in order, and returns before they are durable, so that a pipeline can go on.
+    pub(super) async fn start_writes(
+        &self,
+        options: &WriteOptions,
+        writes: PerKey<KeyWrite>,
+    ) -> Result<(Outcomes, Option<Acknowledgement>), ServiceError> {
+        if self.should_queue(options, &writes) {
+            let mut ticket = self.enqueue(options, writes);
+            let outcomes = self.abort_on_disk_hang(ticket.outcomes()).await?;
+            return Ok((outcomes, Some(self.to_acknowledgement(ticket.acknowledgement()))));
+        }
+        let (outcomes, copies) =
+            self.abort_on_disk_hang(Box::pin(self.apply_alone(options, &writes))).await?;
+        Ok((outcomes, self.acknowledge(copies)))
+    }
+
+    fn should_queue(&self, options: &WriteOptions, writes: &[KeyWrite]) -> bool {
+        writes.len() < GROUP_KEYS_MAX
+            && writes.iter().map(KeyWrite::bytes).sum::<usize>() <= QUEUED_BYTES_MAX
+            && self.needs_other_members(options)
+    }
+
+    fn needs_other_members(&self, options: &WriteOptions) -> bool {
+        self.write_level(options) != HowMany::ONE
+            && self.node_state.member().is_some_and(|member| member.status.borrow().members.len() > 1)
+    }
+
+    async fn apply_alone(
+        &self,
+        options: &WriteOptions,
+        writes: &[KeyWrite],
+    ) -> Result<(Outcomes, Copies), ServiceError> {
+        let keys = Vec::from_iter(writes.iter().filter_map(KeyWrite::key_to_read));
+        let mut write = self.admit_write(options)?.read(keys).await?;
+        if writes.len() == 1 || !write.needs_replicas() {
+            time_requests(&mut write, 1);
+        }
+        let host = Arc::clone(write.host());
+        let writes = PerKey::from_iter(writes.iter().map(|write| (write, &host.recorder)));
+        let outcomes = apply_writes(&mut write, &writes).await;
+        Ok((outcomes, write.replicate()))
+    }
+
+    /// Returns `None` if there is nothing to wait for. The wait for replicas starts at once, because a pipeline polls its
+    /// acknowledgements one by one, and only at its end.
+    pub(super) fn acknowledge(&self, copies: Copies) -> Option<Acknowledgement> {
+        if !copies.awaits_replicas() {
+            let is_done =
+                copies.is_complete() && copies.result_of([].into_iter()) == Ok(Shortfall::default());
+            return if is_done { None } else { Some(self.to_acknowledgement(copies.finish())) };
+        }
+        let task = tokio::spawn(self.to_acknowledgement(copies.finish()));
+        Some(
+            async move { task.await.map_err(|error| ServiceError::Internal { reason: error.to_string() })? }
+                .boxed(),
+        )
+    }
+
+    fn to_acknowledgement(
+        &self,
+        wait: impl Future<Output = Result<Shortfall, ServiceError>> + Send + 'static,
+    ) -> Acknowledgement {
+        let service = self.clone();
+        // The write has been applied, so its wait must also end if the disk already hangs at the first poll.
+        let acknowledgement = async move {
+            tokio::select! {
+                biased;
+                result = wait => Ok(service.record_shortfall(result?)),
+                reason = service.node_state.watchdog.wait_until_hung() => Err(ServiceError::DiskStalled { reason }),
             }
-            let (effect, mut updated) =
-                edit_key(&write.serving, key, |stored, editor| plain.apply(stored, editor)).await?;
-            plain.record_removal(&write.serving, key, effect);
-            write.announce(key, &updated);
-            let response = respond(&write.serving, effect, &updated.entry);
-            if !write.needs_replicas(&updated) {
-                updated.entry = Entry::default();
-            }
-            Ok((response, self.record_shortfall(write.acknowledge(key, &updated).await?)))
-        })
-        .await
+        };
+        acknowledgement.boxed()
+    }
+
+    /// Counts a request that has succeeded without a majority, and returns its shortfall.
+    pub(super) fn record_shortfall(&self, shortfall: Shortfall) -> Shortfall {
+        if !shortfall.is_empty() {
+            self.node_state.degraded_writes.fetch_add(1, Ordering::Relaxed);
+        }
+        shortfall
     }
 
     /// Fetches the writes of a context token that this node lacks. If that fails, the write itself reports it.
-    async fn catch_up(&self, key: &Key, context_token: Option<&str>) {
-        let context = context_token.map(str::to_owned);
-        let options = ReadOptions { context, timeout: Some(CATCH_UP_TIMEOUT), ..ReadOptions::default() };
-        let _ = self.get(key.clone(), options).await;
-    }
-}
-
-impl ActiveMember {
-    /// Returns the stamp for a removal that has no dot of its own.
-    pub(super) fn removal_stamp(&self, observed: Hlc) -> Hlc {
-        TimeSource::tick_after(&*self.clock, observed, self.monotonic_clock.now().wall_ms)
-            .unwrap_or_else(|required| required.min_reservation)
-    }
-
-    /// Converts a store error to a service error. If the store has stopped accepting writes, also notifies
-    /// the protocol thread.
-    pub(crate) fn handle_write_error(&self, error: &StoreError) -> ServiceError {
-        if let Some(reason) = self.replica.store.stop_reason() {
-            let _ = self.events.try_send(Event::StoreStopped { reason });
+    pub(super) async fn catch_up(&self, key: &Key, write: &PlainWrite, context_token: Option<String>) {
+        if write.client_context.as_ref().is_some_and(|context| !context.received_dots().is_empty()) {
+            let options = ReadOptions {
+                context: context_token,
+                timeout: Some(CATCH_UP_TIMEOUT),
+                ..ReadOptions::default()
+            };
+            tokio::select! {
+                biased;
+                _ = self.node_state.watchdog.wait_until_hung() => {}
+                _ = Box::pin(self.get(key.clone(), options)) => {}
+            }
         }
-        to_service_error(error)
     }
-}
 
-/// A put or a delete.
-pub(super) struct PlainWrite {
-    pub op: WriteOp,
-    client_context: Option<ClientContext>,
-    conditions: Preconditions,
-    /// Whether the result may be a lock.
-    is_decision: bool,
-    spares_lock: bool,
-    lock_policy: LockPolicy,
-}
-
-impl PlainWrite {
-    /// Fails if the context token is not valid for `key`.
-    pub fn new(
-        member: &ActiveMember,
+    /// Puts or deletes one of the node's own keys, and returns its entry. This node checks any conditions by itself.
+    pub(crate) async fn write(
+        &self,
         key: &Key,
-        op: WriteOp,
-        context_token: Option<&str>,
         options: &WriteOptions,
-    ) -> Result<Self, ServiceError> {
-        let client_context =
-            context_token.map(|text| member.replica.decode_context_token(key, text)).transpose()?;
-        Ok(Self {
-            op,
-            client_context,
-            conditions: options.conditions.clone(),
-            is_decision: !options.conditions.is_empty() && !options.checks_locally,
-            spares_lock: options.conditions.is_empty() && options.spares_lock,
-            lock_policy: LockPolicy {
-                overwrites_possible_locks: options.overwrites_possible_locks,
-                ..LockPolicy::default()
-            },
+        op: WriteOp,
+    ) -> Result<Entry, ServiceError> {
+        self.abort_on_disk_hang(async {
+            let mut write = self.admit_write(options)?.read(vec![key]).await?;
+            let plain = write.host().member.plain_write(key, op, None, options)?;
+            let (effect, updated) =
+                edit_key(&write, key, |stored, editor| plain.apply(stored, editor)).await?;
+            record_delete(&write.host().recorder, key, &plain.op, effect);
+            let entry = updated.entry.clone();
+            write.record(key.clone(), updated, plain.value_bytes());
+            self.record_shortfall(write.replicate().finish().await?);
+            Ok(entry)
         })
-    }
-
-    pub fn apply(&self, stored: Entry, editor: &EntryEditor<'_>) -> Edit<PlainWriteEffect> {
-        if self.spares_lock && editor.holds_lock(&stored, self.lock_policy) {
-            return Err(WriteRejection::ConditionFailed(stored));
-        }
-        let editor =
-            EntryEditor { spared_dots: &editor.unmatched_dots(&self.conditions, &stored), ..*editor };
-        let (mut entry, effect) = editor.apply_plain(
-            editor.require(&self.conditions, stored)?,
-            &self.op,
-            self.client_context.as_ref(),
-        )?;
-        if self.is_decision
-            && let Some(entry) = &mut entry
-        {
-            editor.mark_decision(entry);
-        }
-        Ok((entry, effect))
-    }
-
-    /// Records a delete that the store has accepted, even if the key was absent.
-    pub fn record_removal(&self, serving: &ServingMember, key: &Key, effect: PlainWriteEffect) {
-        if matches!(self.op, WriteOp::Delete) {
-            record_delete(serving, key, effect);
-        }
-    }
-
-    pub fn is_conditional(&self) -> bool {
-        !self.conditions.is_empty()
+        .await
     }
 }
 
-pub(super) fn record_delete(serving: &ServingMember, key: &Key, effect: PlainWriteEffect) {
-    serving.recorder.record_removal(key, Target::Key, !effect.created, effect.dot.hlc);
-}
-
-pub(crate) fn to_put_op(request: PutRequest) -> WriteOp {
-    let PutRequest { value, content_type, add_as_sibling, ttl, .. } = request;
-    WriteOp::Put { value, content_type, ttl, add_as_sibling }
+/// Changes one key, and starts to replicate it.
+pub(super) async fn edit_and_replicate(
+    mut write: Write,
+    key: &Key,
+    edit: impl Fn(Entry, &EntryEditor<'_>) -> Edit<()>,
+) -> Result<(UpdateOutcome, Copies), ServiceError> {
+    let ((), updated) = edit_key(&write, key, edit).await?;
+    write.record(key.clone(), updated.clone(), 0);
+    Ok((updated, write.replicate()))
 }

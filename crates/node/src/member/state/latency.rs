@@ -35,6 +35,7 @@ pub struct LatencyTracker {
 #[derive(Debug)]
 pub struct RequestTimer<T: Deref<Target = LatencyTracker>> {
     tracker: T,
+    request_count: u64,
     /// `None` once the timer is discarded.
     started_at: Option<Instant>,
 }
@@ -141,8 +142,13 @@ fn p99_us(counts: &[u64]) -> Option<u64> {
 
 impl<T: Deref<Target = LatencyTracker>> RequestTimer<T> {
     pub fn start(tracker: T) -> Self {
-        tracker.started_requests.fetch_add(1, Ordering::Relaxed);
-        Self { tracker, started_at: Some(Instant::now()) }
+        Self::start_many(tracker, 1)
+    }
+
+    /// Times requests that run together.
+    pub fn start_many(tracker: T, request_count: u64) -> Self {
+        tracker.started_requests.fetch_add(request_count, Ordering::Relaxed);
+        Self { tracker, request_count, started_at: Some(Instant::now()) }
     }
 
     /// Counts the time as that of `count` requests that ran one after another.
@@ -159,7 +165,7 @@ impl<T: Deref<Target = LatencyTracker>> RequestTimer<T> {
     /// Excludes the request from all statistics.
     pub fn discard(&mut self) {
         if self.started_at.take().is_some() {
-            self.tracker.started_requests.fetch_sub(1, Ordering::Relaxed);
+            self.tracker.started_requests.fetch_sub(self.request_count, Ordering::Relaxed);
         }
     }
 }
@@ -167,7 +173,7 @@ impl<T: Deref<Target = LatencyTracker>> RequestTimer<T> {
 impl<T: Deref<Target = LatencyTracker>> Drop for RequestTimer<T> {
     fn drop(&mut self) {
         if let Some(started_at) = self.started_at {
-            self.tracker.record(started_at.elapsed(), 1);
+            self.tracker.record(started_at.elapsed(), self.request_count);
         }
     }
 }

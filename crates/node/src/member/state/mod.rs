@@ -12,11 +12,9 @@ pub mod latency;
 pub mod loss;
 pub mod peer_refusals;
 pub mod pending_requests;
-pub mod quorum_writes;
 mod quotas;
 pub mod roster;
 pub mod samples;
-pub mod write_reads;
 pub mod written_keys;
 
 use std::collections::BTreeMap;
@@ -44,9 +42,7 @@ use self::foreign_seeds::ForeignSeeds;
 use self::latency::LatencyTracker;
 use self::peer_refusals::PeerRefusals;
 use self::pending_requests::PendingRequests;
-use self::quorum_writes::QuorumWriteQueue;
 use self::samples::History;
-use self::write_reads::WriteReadQueue;
 use self::written_keys::WrittenKeyQueue;
 use super::history::ChangeHistory;
 use crate::host::clock::{IncarnationClock, MonotonicClock};
@@ -74,8 +70,6 @@ pub struct ActiveMember {
     pub events: mpsc::Sender<Event>,
     /// The keys that clients have written. They wait here until the protocol pushes them to the peers.
     pub written_keys: WrittenKeyQueue,
-    pub quorum_writes: QuorumWriteQueue,
-    pub write_reads: WriteReadQueue,
     pub decisions: DecisionQueue,
     /// Supplies the protocol's monotonic time.
     pub monotonic_clock: MonotonicClock,
@@ -132,6 +126,13 @@ impl WriteGate {
     /// Admits writes again.
     pub fn open(&self) {
         self.closed.store(false, Ordering::SeqCst);
+    }
+}
+
+impl Clone for WritePermit {
+    fn clone(&self) -> Self {
+        self.0.fetch_add(1, Ordering::SeqCst);
+        Self(Arc::clone(&self.0))
     }
 }
 

@@ -129,11 +129,14 @@ fn watermark_passes_lost_attempt(world: &mut World) -> Result<(), Violation> {
 fn members_publish_during_proposal(world: &mut World) -> Result<(), Violation> {
     world.start_voters(3)?;
     world.approach_publication()?;
-    world.create(1)?;
+    let reply = world.create(1)?;
     world.at_step(1, RoundStep::Propose, &[hold(2, 1), hold(1, 3)])?;
     world.lose_rounds(1, 3);
     world.run_for(LEAD_TIME)?;
     world.relay_sessions(&[1, 2, 1, 2, 1, 2, 1])?;
+    world.end_all_faults();
+    // Replicas that discard the write do not confirm its copies, so the response may take the whole timeout.
+    world.run_until(secs(125), |world| world.ledger.decided_responses.contains_key(&reply))?;
     world.finish_script()
 }
 

@@ -14,14 +14,16 @@ use requests::coordinator::Visibility;
 use requests::import::ImportOptions;
 use requests::locks::{LockPolicy, LockVerdict, judge};
 use requests::operations::OperationError;
+use requests::pipeline::{Quorum, confirm_digests};
 use requests::undo::{Effect, Plan};
 use service::{Author, ServiceError, WriteOptions};
 
 use super::MemberService;
-use crate::member::service::admission::MultiKeyWrite;
+use crate::member::history::Recorder;
 use crate::member::service::edit::edit_key;
-use crate::member::service::quorum::{Quorum, ReadResult};
+use crate::member::service::quorum::ReadResult;
 use crate::member::service::recreate::Recreation;
+use crate::member::service::write_host::Write;
 use crate::member::state::ActiveMember;
 
 /// A member starts no further step after this time.
@@ -139,7 +141,7 @@ pub(super) async fn predict<R: Reversal>(
         predictions.push(Prediction::new(reversal, stored, member, options));
     }
     let quorum = member.resolve_quorum(options.w, Some(QUORUM_TIMEOUT), None)?;
-    let confirmed = member.confirm_digests(quorum, digests, &service.replication_permits).await;
+    let confirmed = confirm_digests(service.write_host(Recorder::default())?, quorum, digests).await;
     let mut reads = Vec::new();
     for ((reversal, prediction), is_confirmed) in reversals.iter().zip(&mut predictions).zip(confirmed) {
         if !is_confirmed {
@@ -175,11 +177,12 @@ pub(super) async fn execute<R: Reversal>(
     is_dry_run: bool,
     mut report: impl FnMut(&R, Result<Effect, String>),
 ) -> Result<Option<usize>, ServiceError> {
-    let (mut write, mut digest_bytes) = (service.admit_change(options, Cause::Undo)?.for_many_keys(), 0);
+    let mut write = service.admit_change(options, service.recorder(options, Cause::Undo))?;
+    let mut sent_bytes = 0;
     let mut conditional = Vec::new();
     for (index, (reversal, Prediction { effect, .. })) in reversals.iter().zip(predictions).enumerate() {
         let outcome = match effect.writes && !is_dry_run {
-            true => apply(service, &mut write, reversal, options).await?,
+            true => apply(service, &mut write, reversal, options, &mut sent_bytes).await?,
             false => Ok((effect, LockVerdict::Write)),
         };
         match outcome {
@@ -190,13 +193,13 @@ pub(super) async fn execute<R: Reversal>(
             Ok((effect, _)) => report(reversal, Ok(effect)),
             Err(error) => report(reversal, Err(error.to_string())),
         }
-        digest_bytes += reversal.key().as_bytes().len() + size_of::<u128>();
+        sent_bytes += reversal.key().as_bytes().len() + size_of::<u128>();
         tokio::task::coop::consume_budget().await;
     }
-    write.wait_durable().await?;
-    let sent_bytes = write.needs_replicas().then(|| digest_bytes + write.held_bytes());
+    write.flush().await?;
+    let sent_bytes = if write.needs_replicas() { Some(sent_bytes) } else { None };
     // The wait lets the client read the result at any member. If it fails, repair delivers the keys.
-    write.replicate(&service.replication_permits).await;
+    let _ = write.replicate().finish().await;
     let results = service.create_if_absent(conditional, ImportOptions::RESTORE, &options.author).await;
     for (Recreation { label: (index, effect), .. }, result) in results {
         if let Some(reversal) = reversals.get(index) {
@@ -209,14 +212,15 @@ pub(super) async fn execute<R: Reversal>(
 /// Plans again under the store's write lock, and applies that plan. The inner error affects only this key.
 async fn apply(
     service: &MemberService,
-    write: &mut MultiKeyWrite,
+    write: &mut Write,
     reversal: &impl Reversal,
     options: &WriteOptions,
+    sent_bytes: &mut usize,
 ) -> Result<Result<(Effect, LockVerdict), OperationError>, ServiceError> {
     let key = reversal.key();
     let bytes = key.as_bytes().len() + reversal.earlier_entry().estimated_size();
     service.node_state.supervisor.disk_space.admit_write(bytes)?;
-    let applied = edit_key(&write.serving, key, |stored, editor| {
+    let applied = edit_key(write, key, |stored, editor| {
         let plan = reversal.plan(&stored, editor.visibility());
         let (effect, verdict) = spare_locks(reversal, &plan, &stored, options, editor.visibility());
         if verdict != LockVerdict::Write {
@@ -232,7 +236,9 @@ async fn apply(
     });
     let (outcome, updated) = applied.await?;
     if updated.changed {
-        write.record(key.clone(), updated);
+        *sent_bytes += updated.entry.estimated_size();
+        // The caller holds the earlier entry anyway.
+        write.record(key.clone(), updated, bytes);
     }
     Ok(outcome)
 }

@@ -20,8 +20,8 @@ use super::step::{self, FIRST_STEP_BYTES, Reversal, TIME_BUDGET, down_members};
 use super::{Answer, MemberService, TASK_TIMEOUT, Task, TaskResult, audit_fields, failure, removed_since};
 use crate::member::history::ChangeHistory;
 use crate::member::service::quorum::DEFAULT_TIMEOUT;
-use crate::member::service::quorum_batches::next_step_size;
 use crate::member::service::range_delete::parse_id;
+use crate::member::service::steps::next_step_size;
 use crate::member::state::ActiveMember;
 
 const STEP_BYTES_MAX: usize = 4 << 20;

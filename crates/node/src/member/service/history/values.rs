@@ -15,8 +15,8 @@ use super::list::render_values;
 use super::step::FIRST_STEP_BYTES;
 use super::{Answer, MemberService, TASK_TIMEOUT, Task, TaskResult, failure};
 use crate::member::service::quorum::DEFAULT_TIMEOUT;
-use crate::member::service::quorum_batches::next_step_size;
 use crate::member::service::range_delete::parse_id;
+use crate::member::service::steps::next_step_size;
 use crate::member::state::ActiveMember;
 
 const CHUNK_BYTES_MAX: usize = 512 << 10;
