@@ -58,8 +58,6 @@ fn main() -> ExitCode {
             has_slow_disk: options.fault == Some(ReplicaFault::SlowDisk),
             majority_query: match options.parameter {
                 Some(WriteParameter::Local) => "?w=1",
-                // A baseline may have another default.
-                _ if options.baseline.as_ref() == Some(binary) => "?w=quorum",
                 Some(WriteParameter::NoRead) => "?r=1",
                 None => "",
             },

@@ -74,6 +74,9 @@ pub struct Options {
     /// With --writes, send Mangrove's writes with this parameter instead of the default
     #[arg(long, requires = "writes_only")]
     pub parameter: Option<WriteParameter>,
+    /// With --writes, start N writes a second at independent times, instead of each client's next write after its last
+    #[arg(long, value_name = "N", requires = "writes_only", value_parser = number_in::<u32>(1..=1_000_000))]
+    pub arrivals: Option<u32>,
     /// With --writes, give one replica this fault after a second
     #[arg(long, requires = "writes_only")]
     pub fault: Option<ReplicaFault>,

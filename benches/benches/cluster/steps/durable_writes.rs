@@ -10,6 +10,8 @@ use bench::bench::clients::run_clients;
 use bench::bench::stats::Samples;
 use clap::ValueEnum;
 use command::usage::CpuSample;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use super::{Cluster, Measurement, with_cluster};
@@ -48,6 +50,32 @@ const ROWS: [(&str, usize, Figure); 6] = [
     ("CPU time of all nodes, µs/write", 0, |run| run.cpu_us_per_write),
 ];
 
+/// A Poisson process, which is the same in every run. Gathering flatters clients that wait for each other, but not these.
+struct Arrivals {
+    rate: f64,
+    last_time: Instant,
+    rng: StdRng,
+}
+
+impl Arrivals {
+    fn new(rate: u32, start: Instant) -> Self {
+        Self { rate: rate.into(), last_time: start, rng: StdRng::seed_from_u64(1) }
+    }
+
+    fn next_time(&mut self) -> Instant {
+        self.last_time += Duration::from_secs_f64(-(1.0 - self.rng.random::<f64>()).ln() / self.rate);
+        self.last_time
+    }
+}
+
+/// Returns the time from which the write's latency counts. That includes the wait for a free client, but not the error of the
+/// timer, whose resolution is a millisecond.
+async fn wait_for_arrival(due_at: Instant) -> Instant {
+    let Some(wait) = due_at.checked_duration_since(Instant::now()) else { return due_at };
+    sleep(wait).await;
+    Instant::now()
+}
+
 pub struct DurableWrites;
 
 impl Measurement for DurableWrites {
@@ -69,12 +97,19 @@ impl<S: System> Cluster<'_, S> {
         let writes = RefCell::new(Vec::new());
         let cpu_before = cpu_time(&self.nodes);
         let started_at = Instant::now();
+        let arrivals = options.arrivals.map(|rate| RefCell::new(Arrivals::new(rate, started_at)));
         let load = run_clients(
             clients,
             |_| started_at.elapsed() < options.duration,
             async |client, number| {
                 let (key, value) = options.row_source().get(number);
-                let sent_at = Instant::now();
+                let sent_at = match &arrivals {
+                    Some(arrivals) => {
+                        let due_at = arrivals.borrow_mut().next_time();
+                        wait_for_arrival(due_at).await
+                    }
+                    None => Instant::now(),
+                };
                 client.put(&key, &value).await?;
                 writes.borrow_mut().push((started_at.elapsed(), sent_at.elapsed()));
                 io::Result::Ok(())
@@ -133,8 +168,10 @@ pub fn to_text(systems: &[(String, Vec<Run>)], options: &Options) -> String {
         ),
         None => String::new(),
     };
+    let arrivals =
+        options.arrivals.map_or(String::new(), |rate| format!(" {rate} arrive each second, independently."));
     let mut text = format!(
-        "Writes that are durable on two of three nodes, from {} clients, {}.{parameter}{fault}\n\
+        "Writes that are durable on two of three nodes, from {} clients, {}.{arrivals}{parameter}{fault}\n\
          Medians of {} alternating runs of {:?}, with the range in parentheses.\n\n{:32}",
         options.clients,
         options.row_source().describe(),
