@@ -43,7 +43,7 @@ mod usage;
 mod verify;
 mod watch;
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 
 use ::bench::simulate;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -151,6 +151,7 @@ pub fn run(node: &NodeCommands) -> Result<(), CliError> {
             return block_on(Builder::new_current_thread(), job::supervise_command(caller, arguments));
         }
         Some(lock::SUPERVISE_LOCK) => return supervise_lock(),
+        Some("lock") if parse_lock_arguments(std::env::args_os().skip(1)).is_ok() => return lock::run(),
         _ => {}
     }
     // clap's errors quote the offending argument, which may be a credential or a value to be stored.
@@ -176,13 +177,17 @@ pub fn run(node: &NodeCommands) -> Result<(), CliError> {
     }
 }
 
+/// Defining all subcommands takes longer than starting a supervisor, so this defines only one. Help and errors need them all.
+fn parse_lock_arguments(
+    arguments: impl IntoIterator<Item = OsString>,
+) -> Result<lock::LockArgs, clap::Error> {
+    let definition = with_path_expansion(lock::LockArgs::augment_args(clap::Command::new("lock")));
+    lock::LockArgs::from_arg_matches_mut(&mut definition.try_get_matches_from(arguments)?)
+}
+
 fn supervise_lock() -> Result<(), CliError> {
     let (caller, arguments) = Caller::connect()?;
-    // The caller has checked the arguments. Only its subcommand is built here, which takes a fraction of the time.
-    let definition = with_path_expansion(lock::LockArgs::augment_args(clap::Command::new("lock")));
-    let matches = definition.try_get_matches_from(arguments);
-    let parsed = matches.and_then(|mut matches| lock::LockArgs::from_arg_matches_mut(&mut matches));
-    let arguments = parsed.unwrap_or_else(|error| error.exit());
+    let arguments = parse_lock_arguments(arguments).unwrap_or_else(|error| error.exit());
     block_on(Builder::new_current_thread(), lock::supervise(caller, arguments))
 }
 
