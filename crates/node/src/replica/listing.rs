@@ -28,7 +28,9 @@ const CONFLICT_PAGE_BYTES: usize = 32 << 20;
 const CONFLICT_READ_BYTES: usize = 1 << 20;
 
 pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<ListPage, ServiceError> {
-    read_with_memory(replica, move |replica, mut memory| {
+    // The search for one key costs less than a change of threads.
+    let runs_inline = request.limit == 1 && request.show == Show::Keys;
+    read_with_memory(replica, runs_inline, move |replica, mut memory| {
         let mut rows = Vec::new();
         let next_page_key = visit_rows(replica, request, LIST_BYTES_MAX, &mut memory, |row| rows.push(row))?;
         Ok(ListPage { rows, next_page_key, memory })
@@ -41,7 +43,7 @@ pub(crate) async fn list_encoded(
     request: ListRequest,
     encoder: RowEncoder,
 ) -> Result<EncodedListPage, ServiceError> {
-    read_with_memory(replica, move |replica, mut memory| {
+    read_with_memory(replica, false, move |replica, mut memory| {
         let (mut bytes, mut row_count) = (Vec::new(), 0);
         let next_page_key = visit_rows(replica, request, ENCODED_PAGE_BYTES, &mut memory, |row| {
             encoder(&row, &mut bytes);
@@ -228,7 +230,7 @@ pub(crate) async fn read_page<T: Send + 'static>(
     bytes_max: usize,
     convert: impl FnOnce(ListingPage, MemoryPermit) -> T + Clone + Send + 'static,
 ) -> Result<T, ServiceError> {
-    read_with_memory(replica, move |replica, mut memory| {
+    read_with_memory(replica, false, move |replica, mut memory| {
         let mut reserve = |bytes| replica.read_memory.try_reserve_read(&mut memory, bytes);
         let page = replica.store.list_reserving(&query, limit, bytes_max, &mut reserve)?;
         Ok(convert(page, memory))
@@ -236,15 +238,21 @@ pub(crate) async fn read_page<T: Send + 'static>(
     .await
 }
 
-/// Runs `read` on a blocking thread. If it lacks memory, this waits for more, and runs it again.
+/// Runs `read` on this worker, or on a blocking thread. If it lacks memory, this waits for more, and runs it again.
 async fn read_with_memory<T: Send + 'static>(
     replica: Arc<Replica>,
+    runs_inline: bool,
     read: impl FnOnce(&Replica, MemoryPermit) -> Result<T, StoreError> + Clone + Send + 'static,
 ) -> Result<T, ServiceError> {
     let (mut memory, mut reserved_bytes) = (None, 0);
     loop {
         let (read, task_memory) = (read.clone(), memory.take());
-        match run_blocking(&replica, move |replica| read(replica, task_memory)).await? {
+        let result = if runs_inline {
+            replica.blocking_limiter.run(|| read(&replica, task_memory)).await
+        } else {
+            run_blocking(&replica, move |replica| read(replica, task_memory)).await?
+        };
+        match result {
             Err(StoreError::MemoryRefused { bytes }) => {
                 // The size is an estimate. A margin and doubling keep the number of attempts small.
                 reserved_bytes =
