@@ -88,7 +88,6 @@ class BaseLock:
             raise
         self._waiter.leave(keeps_lock=True)
         self._transport.runtime.spawn("lock-expiry", self._watch_lease())
-        self._transport.runtime.spawn("lock", self._keep_renewing())
 
     async def _keep_renewing(self) -> None:
         pause = self._remaining(RENEWAL_SHARE)
@@ -109,7 +108,10 @@ class BaseLock:
             pause = self._remaining(RENEWAL_SHARE)
 
     async def _watch_lease(self) -> None:
-        """Runs beside the renewals, because one of them may hang."""
+        """Runs beside the renewals, because one of them may hang. It starts their task once the first is due."""
+        await self._ended.wait_for(self._remaining(RENEWAL_SHARE))
+        if self.held:
+            self._transport.runtime.spawn("lock", self._keep_renewing(), is_short=True)
         while self.held:
             await self._ended.wait_for(self._remaining(LEASE_SHARE))
         self._lose(self._expiry_error())
