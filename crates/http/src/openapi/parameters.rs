@@ -227,7 +227,7 @@ pub(crate) fn write_conditions() -> [Parameter; 2] {
 pub(crate) fn unless_prefix_header() -> Parameter {
     header(
         "Mangrove-Unless-Prefix",
-        string(),
+        string().pattern(Some(format!("^([!-$&-~]|%[0-9A-Fa-f]{{2}}){{1,{KEY_BYTES_MAX}}}$"))),
         "Write only if the member's own copy has no key with this percent-encoded prefix. No majority decides this.",
     )
 }
